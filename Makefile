@@ -41,6 +41,9 @@ TRIPLE := $(shell rustc --print host-tuple 2>/dev/null)
 # `cargo test` puts a plugin there that starts slower (cni-shim/build.sh).
 BIN := target/programs
 export WEFT_BIN_DIR := $(CURDIR)/$(BIN)
+# Where the programs of the tests are, the lab has them. Else it is built without optimization, in half
+# the time.
+LAB := $(if $(wildcard target/$(TRIPLE)/release/agent),programs,lab-programs)
 export WEFT_CACHE ?= $(HOME)/.cache/weft
 # The same words everywhere, so that all is built once.
 CARGO_TEST := cargo test --release --locked --workspace
@@ -53,17 +56,21 @@ SUDO := sudo -E
 export CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER := sudo -E
 endif
 
-.PHONY: programs build lab test sim sim-mutants e2e kubernetes bench fuzz image release version fmt lint scripts deny advisories verify clean-lab test-arm64 test-encryption test-upgrade upgrade-fixture
+.PHONY: programs build lab lab-programs test sim sim-mutants e2e kubernetes bench fuzz image release version fmt lint scripts deny advisories verify clean-lab test-arm64 test-encryption test-upgrade upgrade-fixture
 
 # With --workspace, the crates have the same features as in `build`, and none is built twice.
-programs:
+programs: PROFILE := release
+programs: MINUTES := ten
+lab-programs: PROFILE := lab
+lab-programs: MINUTES := six
+programs lab-programs:
 	@bash tests/setup.sh build
-	@[ -e target/$(TRIPLE)/release/agent ] || \
-	    echo "The first build takes about ten minutes on two processors, and 1 GB of disk."
-	cargo build --release --locked --workspace --bin agent
-	@mkdir -p $(BIN)
-	@ln -f target/$(TRIPLE)/release/agent $(BIN)
-	@bash cni-shim/build.sh release $(BIN)/weft
+	@[ -e target/$(TRIPLE)/$(PROFILE)/agent ] || \
+	    echo "The first build takes about $(MINUTES) minutes on two processors, and 1 GB of disk."
+	cargo build --profile $(PROFILE) --locked --workspace --bin agent
+	@mkdir -p target/$@
+	@ln -f target/$(TRIPLE)/$(PROFILE)/agent target/$@
+	@bash cni-shim/build.sh release target/$@/weft
 
 build: programs
 	cargo build --release --locked --workspace --bins
@@ -71,8 +78,9 @@ build: programs
 
 lab:
 	@bash tests/setup.sh lab
-	@$(MAKE) --no-print-directory programs
-	$(SUDO) $(BIN)/agent lab $(ARGS)
+	@$(MAKE) --no-print-directory $(LAB)
+	$(if $(filter lab-programs,$(LAB)),@echo "These agents are built quickly. Those of a release need less than half of the memory.")
+	$(SUDO) target/$(LAB)/agent lab $(ARGS)
 
 # Names go behind the `--`: before it, cargo takes one only.
 test:
@@ -216,4 +224,4 @@ advisories:
 verify: lint deny
 
 clean-lab:
-	$(SUDO) $(BIN)/agent lab --down
+	$(SUDO) target/$(LAB)/agent lab --down

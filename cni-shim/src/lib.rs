@@ -4,8 +4,6 @@
 
 mod agent;
 mod bare;
-#[doc(hidden)]
-pub mod fuzzing;
 mod http;
 mod net;
 mod netns;
@@ -16,6 +14,12 @@ use std::ffi::OsStr;
 use std::io::{self, Read, Write};
 use std::path::Path;
 use std::time::Instant;
+
+// For the fuzz targets.
+#[doc(hidden)]
+pub use http::{HttpError, Response, parse, segment};
+#[doc(hidden)]
+pub use net::view;
 
 use verbs::{Begun, loopback};
 use weft_proto::cni::{CniError, Command, Conf, Env, SpecVersion, code};

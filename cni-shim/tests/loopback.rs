@@ -4,23 +4,22 @@
 
 use std::io::Write;
 use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use serde_json::{Value, json};
+use tempfile::TempDir;
 
 /// A namespace and a directory, both removed on drop.
 struct Pod {
     name: String,
-    directory: PathBuf,
+    directory: TempDir,
 }
 
 impl Pod {
     fn new() -> Self {
         let name = format!("wlo{}", std::process::id());
-        let directory = std::env::temp_dir().join(&name);
-        std::fs::create_dir_all(&directory).unwrap();
-        symlink(env!("CARGO_BIN_EXE_weft"), directory.join("loopback")).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        symlink(env!("CARGO_BIN_EXE_weft"), directory.path().join("loopback")).unwrap();
         let pod = Self { name, directory };
         pod.ip(&["netns", "add", &pod.name]);
         pod
@@ -35,7 +34,7 @@ impl Pod {
     /// As containerd calls it.
     fn call(&self, verb: &str, netns: &str) -> Output {
         let conf = json!({"cniVersion": "0.3.1", "name": "cni-loopback", "type": "loopback"});
-        let mut child = Command::new(Path::new(&self.directory).join("loopback"))
+        let mut child = Command::new(self.directory.path().join("loopback"))
             .env_clear()
             .envs([("CNI_COMMAND", verb), ("CNI_CONTAINERID", "c1"), ("CNI_IFNAME", "lo")])
             .envs([("CNI_NETNS", netns), ("CNI_PATH", "/opt/cni/bin")])
@@ -52,7 +51,6 @@ impl Pod {
 impl Drop for Pod {
     fn drop(&mut self) {
         let _ = Command::new("ip").args(["netns", "del", &self.name]).status();
-        let _ = std::fs::remove_dir_all(&self.directory);
     }
 }
 

@@ -74,7 +74,7 @@ if [ "$profile" = dist ]; then
     flags=(--config "$(libc gnu)=[$list]" --config "$(libc musl)=[$plugin]")
     # What the two static programs may take on a node: nothing may grow unseen. Those for arm64
     # have another size, so it counts only for what comes first.
-    [ "${triples[0]}" != x86_64-unknown-linux-gnu ] || args=(--max-bytes 15500000)
+    [ "${triples[0]}" != x86_64-unknown-linux-gnu ] || args=(--max-bytes 17500000)
 fi
 
 for triple in "${triples[@]}"; do

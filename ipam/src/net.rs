@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
+use weft_proto::Family;
 
 /// Host bits of a block are three eighths of the range's, at most this many.
 const MAX_BLOCK_BITS: u8 = 6;
@@ -12,7 +13,7 @@ const MAX_BLOCK_BITS: u8 = 6;
 /// Ordered by family, then address, then size, as [`IpNet`] is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Span {
-    pub(crate) v6: bool,
+    pub(crate) family: Family,
     pub(crate) start: u128,
     /// Host bits: the span holds `1 << bits` addresses.
     pub(crate) bits: u8,
@@ -28,38 +29,37 @@ fn low(bits: u8) -> u128 {
 }
 
 /// Family and number of an address.
-pub(crate) fn number(address: IpAddr) -> (bool, u128) {
+pub(crate) fn number(address: IpAddr) -> (Family, u128) {
     match address {
-        IpAddr::V4(a) => (false, u128::from(a.to_bits())),
-        IpAddr::V6(a) => (true, a.to_bits()),
+        IpAddr::V4(a) => (Family::V4, u128::from(a.to_bits())),
+        IpAddr::V6(a) => (Family::V6, a.to_bits()),
     }
 }
 
 /// The address of a number. IPv4 numbers never exceed 32 bits here.
-pub(crate) fn address(v6: bool, number: u128) -> IpAddr {
-    if v6 {
-        IpAddr::V6(Ipv6Addr::from_bits(number))
-    } else {
-        IpAddr::V4(Ipv4Addr::from_bits((number & low(32)) as u32))
+pub(crate) fn address(family: Family, number: u128) -> IpAddr {
+    match family {
+        Family::V4 => IpAddr::V4(Ipv4Addr::from_bits((number & low(32)) as u32)),
+        Family::V6 => IpAddr::V6(Ipv6Addr::from_bits(number)),
     }
 }
 
 impl Span {
     /// The span of a prefix; host bits of the address are dropped.
     pub(crate) fn of(net: &IpNet) -> Self {
-        let (v6, start) = number(net.network());
-        Self { v6, start, bits: net.max_prefix_len() - net.prefix_len() }
+        let (family, start) = number(net.network());
+        Self { family, start, bits: net.max_prefix_len() - net.prefix_len() }
     }
 
     /// The aligned span of `bits` host bits around an address.
-    pub(crate) fn around(v6: bool, number: u128, bits: u8) -> Self {
-        Self { v6, start: number & !low(bits), bits }
+    pub(crate) fn around(family: Family, number: u128, bits: u8) -> Self {
+        Self { family, start: number & !low(bits), bits }
     }
 
     pub(crate) fn net(self) -> IpNet {
-        let width = if self.v6 { 128 } else { 32 };
+        let width = self.family.bits();
         let length = width - self.bits.min(width);
-        let address = address(self.v6, self.start);
+        let address = address(self.family, self.start);
         IpNet::new(address, length).unwrap_or_else(|_| IpNet::from(address))
     }
 
@@ -75,16 +75,16 @@ impl Span {
     /// First and last address for hosts, if it is taken for a subnet: of an IPv4 one, the
     /// network and broadcast address are not used.
     pub(crate) fn hosts(self) -> (u128, u128) {
-        let ends = u128::from(!self.v6 && self.bits > 1);
+        let ends = u128::from(self.family == Family::V4 && self.bits > 1);
         (self.start + ends, self.last() - ends)
     }
 
-    pub(crate) fn has(self, v6: bool, number: u128) -> bool {
-        self.v6 == v6 && self.start <= number && number <= self.last()
+    pub(crate) fn has(self, family: Family, number: u128) -> bool {
+        self.family == family && self.start <= number && number <= self.last()
     }
 
     pub(crate) fn contains(self, other: Self) -> bool {
-        self.bits >= other.bits && self.has(other.v6, other.start)
+        self.bits >= other.bits && self.has(other.family, other.start)
     }
 
     pub(crate) fn overlaps(self, other: Self) -> bool {
@@ -108,25 +108,25 @@ impl Span {
     }
 
     /// The first aligned span of `bits` host bits inside `first..=last`.
-    pub(crate) fn first_in(v6: bool, first: u128, last: u128, bits: u8) -> Option<Self> {
+    pub(crate) fn first_in(family: Family, first: u128, last: u128, bits: u8) -> Option<Self> {
         let start = first.checked_add(low(bits))? & !low(bits);
-        let span = Self { v6, start, bits };
+        let span = Self { family, start, bits };
         (start >= first && span.last() <= last).then_some(span)
     }
 
     /// The last aligned span of `bits` host bits inside `first..=last`.
-    pub(crate) fn last_in(v6: bool, first: u128, last: u128, bits: u8) -> Option<Self> {
+    pub(crate) fn last_in(family: Family, first: u128, last: u128, bits: u8) -> Option<Self> {
         let start = last.checked_sub(low(bits))? & !low(bits);
-        let span = Self { v6, start, bits };
+        let span = Self { family, start, bits };
         (start >= first && span.last() <= last).then_some(span)
     }
 
     /// The largest aligned span inside `first..=last`, the lowest of several.
-    pub(crate) fn largest_in(v6: bool, first: u128, last: u128) -> Option<Self> {
+    pub(crate) fn largest_in(family: Family, first: u128, last: u128) -> Option<Self> {
         let length = last.checked_sub(first)?.saturating_add(1);
         let mut bits = length.ilog2() as u8;
         loop {
-            if let Some(span) = Self::first_in(v6, first, last, bits) {
+            if let Some(span) = Self::first_in(family, first, last, bits) {
                 return Some(span);
             }
             bits = bits.checked_sub(1)?;
@@ -153,12 +153,14 @@ pub(crate) fn block_bits(range: Span) -> u8 {
 /// True if `address` can never be leased: network and broadcast address of an
 /// IPv4 range, first address (subnet-router anycast) of an IPv6 range.
 pub fn is_reserved(ranges: &[IpNet], address: IpAddr) -> bool {
-    let (v6, number) = number(address);
-    ranges.iter().map(Span::of).any(|range| reserves(range, v6, number))
+    let (family, number) = number(address);
+    ranges.iter().map(Span::of).any(|range| reserves(range, family, number))
 }
 
-fn reserves(range: Span, v6: bool, number: u128) -> bool {
-    range.v6 == v6 && range.bits > 1 && (number == range.start || (!v6 && number == range.last()))
+fn reserves(range: Span, family: Family, number: u128) -> bool {
+    range.family == family
+        && range.bits > 1
+        && (number == range.start || (family == Family::V4 && number == range.last()))
 }
 
 /// Addresses of a range that can be leased.
@@ -175,7 +177,10 @@ pub(crate) fn usable_span(ranges: &[IpNet], part: Span) -> u128 {
     let mut ends = Vec::new();
     for range in ranges.iter().map(Span::of) {
         for end in [range.start, range.last()] {
-            if reserves(range, range.v6, end) && part.has(range.v6, end) && !ends.contains(&end) {
+            if reserves(range, range.family, end)
+                && part.has(range.family, end)
+                && !ends.contains(&end)
+            {
                 ends.push(end);
             }
         }
@@ -224,10 +229,16 @@ mod tests {
         let part = Span::of(&net("10.0.0.5/32"));
         let rest: Vec<_> = whole.without(part).into_iter().map(Span::net).collect();
         assert_eq!(rest, [net("10.0.0.0/30"), net("10.0.0.6/31"), net("10.0.0.4/32")]);
-        assert_eq!(Span::largest_in(false, 3, 14), Some(Span { v6: false, start: 4, bits: 2 }));
-        assert_eq!(Span::largest_in(true, 0, u128::MAX).map(|s| s.bits), Some(127));
-        assert_eq!(Span::first_in(true, u128::MAX, u128::MAX, 4), None);
-        assert_eq!(Span::last_in(false, 0, 14, 3), Some(Span { v6: false, start: 0, bits: 3 }));
+        assert_eq!(
+            Span::largest_in(Family::V4, 3, 14),
+            Some(Span { family: Family::V4, start: 4, bits: 2 })
+        );
+        assert_eq!(Span::largest_in(Family::V6, 0, u128::MAX).map(|s| s.bits), Some(127));
+        assert_eq!(Span::first_in(Family::V6, u128::MAX, u128::MAX, 4), None);
+        assert_eq!(
+            Span::last_in(Family::V4, 0, 14, 3),
+            Some(Span { family: Family::V4, start: 0, bits: 3 })
+        );
         assert_eq!(Span::of(&net("::/0")).last(), u128::MAX);
         for (subnet, first, last) in
             [("0.0.0.8/30", 9, 10), ("0.0.0.8/31", 8, 9), ("0.0.0.8/32", 8, 8), ("::8/126", 8, 11)]

@@ -13,6 +13,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use weft_ipam::leases::AllocError;
 use weft_ipam::{LeaseTable, block_len, is_reserved};
+use weft_proto::Family;
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::ledger::{Op, Outcome, Refusal};
 
@@ -23,14 +24,14 @@ struct Cluster {
     tables: Vec<LeaseTable>,
     pods: BTreeMap<IpAddr, (usize, AttachmentKey)>,
     serial: u32,
-    ipv6: bool,
+    family: Family,
 }
 
 impl Cluster {
     fn new(range: &str) -> Self {
         let log = Log::with_nodes(&[range], 0, NODES as u8);
         let tables = vec![LeaseTable::new(1_000); NODES];
-        Self { log, tables, pods: BTreeMap::new(), serial: 0, ipv6: net(range).addr().is_ipv6() }
+        Self { log, tables, pods: BTreeMap::new(), serial: 0, family: Family::of_net(&net(range)) }
     }
 
     fn refresh(&mut self, who: usize) {
@@ -43,7 +44,7 @@ impl Cluster {
     /// More addresses for a node; false if there are none anywhere.
     fn refill(&mut self, who: usize) -> bool {
         let me = node(who as u8 + 1);
-        match self.log.run(Op::Acquire { node: me, ipv6: self.ipv6, count: 1 }) {
+        match self.log.run(Op::Acquire { node: me, ipv6: self.family.is_ipv6(), count: 1 }) {
             Outcome::Granted(_) => {
                 self.refresh(who);
                 return true;
@@ -52,7 +53,7 @@ impl Cluster {
             other => panic!("{other:?}"),
         }
         for other in (0..NODES).filter(|other| *other != who) {
-            let Some(prefix) = self.tables[other].donation(self.ipv6, None) else { continue };
+            let Some(prefix) = self.tables[other].donation(self.family, None) else { continue };
             self.tables[other].withhold(prefix).unwrap();
             let give = Op::Transfer { from: node(other as u8 + 1), to: me, prefix };
             assert_eq!(granted(&self.log.run(give)), [prefix.to_string()]);
@@ -69,7 +70,7 @@ impl Cluster {
         let key = AttachmentKey { container_id: self.serial.to_string(), ifname: "eth0".into() };
         let now = u64::from(self.serial);
         loop {
-            match self.tables[who].allocate(&key, self.ipv6, None, now) {
+            match self.tables[who].allocate(&key, self.family, None, now) {
                 Ok(address) => {
                     assert_eq!(self.pods.insert(address, (who, key)), None, "{address} twice");
                     return Some(address);
@@ -95,7 +96,7 @@ impl Cluster {
     /// Gives back what a node can do without, once everything has cooled down.
     fn tidy(&mut self, who: usize) {
         self.serial += 1_000;
-        while let Some(prefix) = self.tables[who].surplus(self.ipv6, u64::from(self.serial)) {
+        while let Some(prefix) = self.tables[who].surplus(self.family, u64::from(self.serial)) {
             self.tables[who].withhold(prefix).unwrap();
             let release = Op::Release { node: node(who as u8 + 1), prefixes: vec![prefix] };
             assert_eq!(self.log.run(release), Outcome::Done);
@@ -112,8 +113,8 @@ impl Cluster {
 
     fn check(&self) {
         let range = self.log.ledger.ranges()[0];
-        let owned: u64 = self.tables.iter().map(|table| table.owned(self.ipv6)).sum();
-        let parts: u64 = self.tables.iter().map(|t| t.free(self.ipv6) + t.len() as u64).sum();
+        let owned: u64 = self.tables.iter().map(|table| table.owned(self.family)).sum();
+        let parts: u64 = self.tables.iter().map(|t| t.free(self.family) + t.len() as u64).sum();
         assert_eq!(owned, parts);
         for address in addresses(&range) {
             let owner = self.log.ledger.owner_of(address).map(|block| block.owner);

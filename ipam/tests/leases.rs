@@ -13,6 +13,7 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 use weft_ipam::leases::{AllocError, ClaimError, Held};
 use weft_ipam::{LeaseTable, is_reserved, usable_in};
+use weft_proto::Family::{V4, V6};
 use weft_proto::attachment::AttachmentKey;
 
 fn key(number: u8) -> AttachmentKey {
@@ -28,25 +29,25 @@ fn table(ranges: &[&str], blocks: &[&str]) -> LeaseTable {
 #[test]
 fn freed_addresses_come_back_last_and_oldest_first() {
     let mut t = table(&["10.0.0.0/24"], &["10.0.0.0/29"]);
-    let first: Vec<_> = (1..=3).map(|n| t.allocate(&key(n), false, None, 0).unwrap()).collect();
+    let first: Vec<_> = (1..=3).map(|n| t.allocate(&key(n), V4, None, 0).unwrap()).collect();
     assert_eq!(first, [ip("10.0.0.1"), ip("10.0.0.2"), ip("10.0.0.3")]);
     t.release(&key(2), 10);
     t.release(&key(1), 20);
-    assert_eq!((t.free(false), t.ready(false, 109), t.ready(false, 110)), (6, 4, 5));
-    let order: Vec<_> = (4..=9).map(|n| t.allocate(&key(n), false, None, 30).unwrap()).collect();
+    assert_eq!((t.free(V4), t.ready(V4, 109), t.ready(V4, 110)), (6, 4, 5));
+    let order: Vec<_> = (4..=9).map(|n| t.allocate(&key(n), V4, None, 30).unwrap()).collect();
     let want = ["10.0.0.4", "10.0.0.5", "10.0.0.6", "10.0.0.7", "10.0.0.2", "10.0.0.1"];
     assert_eq!(order, want.map(ip));
-    assert_eq!(t.allocate(&key(10), false, None, 30), Err(AllocError::Full));
+    assert_eq!(t.allocate(&key(10), V4, None, 30), Err(AllocError::Full));
     // The same question, the same answer; another family, another address.
-    assert_eq!(t.allocate(&key(4), false, None, 99), Ok(ip("10.0.0.4")));
-    assert_eq!(t.allocate(&key(4), true, None, 99), Err(AllocError::Full));
+    assert_eq!(t.allocate(&key(4), V4, None, 99), Ok(ip("10.0.0.4")));
+    assert_eq!(t.allocate(&key(4), V6, None, 99), Err(AllocError::Full));
 }
 
 #[test]
 fn what_an_earlier_life_freed_comes_back_last() {
     let mut before = table(&["10.0.0.0/24"], &["10.0.0.0/29"]);
     for n in 1..=3 {
-        before.allocate(&key(n), false, None, 0).unwrap();
+        before.allocate(&key(n), V4, None, 0).unwrap();
     }
     before.release(&key(2), 10);
     before.release(&key(1), 20);
@@ -59,11 +60,11 @@ fn what_an_earlier_life_freed_comes_back_last() {
     }
     t.adopt(&key(3), ip("10.0.0.3")).unwrap();
     // Whether they are still own is not known yet: nothing is given out.
-    assert_eq!(t.allocate(&key(4), false, None, 30), Err(AllocError::Full));
+    assert_eq!(t.allocate(&key(4), V4, None, 30), Err(AllocError::Full));
     assert_eq!(t.freed(), freed);
     t.set_blocks(&nets(&["10.0.0.0/24"]), &nets(&["10.0.0.0/29"]));
-    assert_eq!((t.free(false), t.ready(false, 109)), (6, 4));
-    let order: Vec<_> = (4..=9).map(|n| t.allocate(&key(n), false, None, 30).unwrap()).collect();
+    assert_eq!((t.free(V4), t.ready(V4, 109)), (6, 4));
+    let order: Vec<_> = (4..=9).map(|n| t.allocate(&key(n), V4, None, 30).unwrap()).collect();
     let want = ["10.0.0.4", "10.0.0.5", "10.0.0.6", "10.0.0.7", "10.0.0.2", "10.0.0.1"];
     assert_eq!(order, want.map(ip));
     assert_eq!(t.freed(), []);
@@ -73,7 +74,7 @@ fn what_an_earlier_life_freed_comes_back_last() {
     t.remember_freed(ip("10.0.0.2"), 10);
     t.set_blocks(&nets(&["10.0.0.0/24"]), &nets(&["10.0.0.8/29"]));
     assert_eq!(t.freed(), [(ip("10.0.0.2"), 10)]);
-    assert_eq!(t.allocate(&key(1), false, None, 30), Ok(ip("10.0.0.8")));
+    assert_eq!(t.allocate(&key(1), V4, None, 30), Ok(ip("10.0.0.8")));
 }
 
 #[test]
@@ -81,7 +82,7 @@ fn what_cools_down_does_so_also_while_its_block_is_away() {
     let range = nets(&["10.0.0.0/24"]);
     let mut t = table(&["10.0.0.0/24"], &["10.0.0.8/30"]);
     for n in 1..=3 {
-        t.allocate(&key(n), false, None, 0).unwrap();
+        t.allocate(&key(n), V4, None, 0).unwrap();
     }
     t.release(&key(1), 50);
     // The block is lost, with a pod in it, and is back a moment later.
@@ -89,24 +90,24 @@ fn what_cools_down_does_so_also_while_its_block_is_away() {
     t.release(&key(2), 60);
     assert_eq!(t.freed(), [(ip("10.0.0.8"), 50), (ip("10.0.0.9"), 60)]);
     t.set_blocks(&range, &nets(&["10.0.0.8/30"]));
-    assert_eq!((t.free(false), t.ready(false, 149)), (3, 1));
-    let order: Vec<_> = (4..=6).map(|n| t.allocate(&key(n), false, None, 70).unwrap()).collect();
+    assert_eq!((t.free(V4), t.ready(V4, 149)), (3, 1));
+    let order: Vec<_> = (4..=6).map(|n| t.allocate(&key(n), V4, None, 70).unwrap()).collect();
     assert_eq!(order, ["10.0.0.11", "10.0.0.8", "10.0.0.9"].map(ip));
 
     // Handed over, and refused by the ledger after the block had gone and come back.
     let mut t = table(&["10.0.0.0/24"], &["10.0.0.8/31"]);
-    t.allocate(&key(1), false, None, 0).unwrap();
+    t.allocate(&key(1), V4, None, 0).unwrap();
     t.release(&key(1), 50);
     t.withhold(net("10.0.0.8/31")).unwrap();
     t.set_blocks(&range, &[]);
     t.unwithhold(net("10.0.0.8/31"));
     t.set_blocks(&range, &nets(&["10.0.0.8/31"]));
-    assert_eq!(t.allocate(&key(2), false, None, 60), Ok(ip("10.0.0.9")));
+    assert_eq!(t.allocate(&key(2), V4, None, 60), Ok(ip("10.0.0.9")));
 
     // Nothing is kept in mind for longer than it matters.
     let mut t = table(&["10.0.0.0/24"], &["10.0.0.8/31"]);
     for n in 1..=2 {
-        t.allocate(&key(n), false, None, 0).unwrap();
+        t.allocate(&key(n), V4, None, 0).unwrap();
     }
     t.set_blocks(&range, &[]);
     t.release(&key(1), 50);
@@ -118,11 +119,11 @@ fn what_cools_down_does_so_also_while_its_block_is_away() {
 fn a_clock_that_jumps_back_keeps_the_order() {
     let mut t = table(&["10.0.0.0/24"], &["10.0.0.8/31"]);
     for n in [1, 2] {
-        t.allocate(&key(n), false, None, 1_000).unwrap();
+        t.allocate(&key(n), V4, None, 1_000).unwrap();
     }
     t.release(&key(2), 1_000);
     t.release(&key(1), 5);
-    assert_eq!(t.allocate(&key(3), false, None, 5), Ok(ip("10.0.0.9")));
+    assert_eq!(t.allocate(&key(3), V4, None, 5), Ok(ip("10.0.0.9")));
 }
 
 #[test]
@@ -131,16 +132,16 @@ fn what_was_freed_by_a_clock_that_was_ahead_cools_down() {
     let mut t = table(&["10.0.0.0/24"], &["10.0.0.8/29", "10.0.0.33/32"]);
     let single = Some(net("10.0.0.33/32"));
     for n in 1..=2 {
-        t.allocate(&key(n), false, None, year).unwrap();
+        t.allocate(&key(n), V4, None, year).unwrap();
     }
     t.claim(&key(3), ip("10.0.0.33"), year).unwrap();
     for n in [3, 2, 1] {
         t.release(&key(n), year);
     }
     // A moment later the clock is right.
-    assert_eq!((t.surplus(false, 1_000), t.ready(false, 1_000)), (None, 6));
-    assert_eq!((t.surplus(false, 1_099), t.ready(false, 1_099)), (None, 6));
-    assert_eq!((t.surplus(false, 1_100), t.ready(false, 1_100)), (single, 9));
+    assert_eq!((t.surplus(V4, 1_000), t.ready(V4, 1_000)), (None, 6));
+    assert_eq!((t.surplus(V4, 1_099), t.ready(V4, 1_099)), (None, 6));
+    assert_eq!((t.surplus(V4, 1_100), t.ready(V4, 1_100)), (single, 9));
     let order = ["10.0.0.33", "10.0.0.9", "10.0.0.8"].map(ip);
     assert_eq!(t.freed(), order.map(|address| (address, 1_000)));
 
@@ -149,29 +150,29 @@ fn what_was_freed_by_a_clock_that_was_ahead_cools_down() {
     t.remember_freed(ip("10.0.0.8"), year);
     t.set_blocks(&nets(&["10.0.0.0/24"]), &nets(&["10.0.0.8/31"]));
     t.withhold(net("10.0.0.8/32")).unwrap();
-    t.allocate(&key(1), false, None, 1_000).unwrap();
+    t.allocate(&key(1), V4, None, 1_000).unwrap();
     t.unwithhold(net("10.0.0.8/32"));
-    assert_eq!((t.ready(false, 1_099), t.ready(false, 1_100)), (0, 1));
+    assert_eq!((t.ready(V4, 1_099), t.ready(V4, 1_100)), (0, 1));
 }
 
 #[test]
 fn within_a_subnet() {
     let mut t = table(&["10.0.0.0/24"], &["10.0.0.0/28"]);
     let subnet = Some(net("10.0.0.4/30"));
-    assert_eq!(t.allocate(&key(1), false, subnet, 0), Ok(ip("10.0.0.5")));
-    assert_eq!(t.allocate(&key(1), false, subnet, 0), Ok(ip("10.0.0.5")));
-    assert_eq!(t.allocate(&key(1), false, Some(net("10.0.0.8/29")), 0), Ok(ip("10.0.0.9")));
+    assert_eq!(t.allocate(&key(1), V4, subnet, 0), Ok(ip("10.0.0.5")));
+    assert_eq!(t.allocate(&key(1), V4, subnet, 0), Ok(ip("10.0.0.5")));
+    assert_eq!(t.allocate(&key(1), V4, Some(net("10.0.0.8/29")), 0), Ok(ip("10.0.0.9")));
     assert_eq!(t.addresses(&key(1)).len(), 2);
-    assert_eq!(t.allocate(&key(2), false, subnet, 0), Ok(ip("10.0.0.6")));
-    assert_eq!(t.allocate(&key(3), false, subnet, 0), Err(AllocError::Full));
+    assert_eq!(t.allocate(&key(2), V4, subnet, 0), Ok(ip("10.0.0.6")));
+    assert_eq!(t.allocate(&key(3), V4, subnet, 0), Err(AllocError::Full));
     t.release_one(&key(1), ip("10.0.0.5"), 1);
-    assert_eq!(t.allocate(&key(3), false, subnet, 1), Ok(ip("10.0.0.5")));
+    assert_eq!(t.allocate(&key(3), V4, subnet, 1), Ok(ip("10.0.0.5")));
     let outside = net("10.9.0.0/24");
     assert_eq!(
-        t.allocate(&key(4), false, Some(outside), 0),
+        t.allocate(&key(4), V4, Some(outside), 0),
         Err(AllocError::OutOfRange { within: outside })
     );
-    assert!(t.allocate(&key(4), true, subnet, 0).is_err());
+    assert!(t.allocate(&key(4), V6, subnet, 0).is_err());
 }
 
 #[test]
@@ -191,7 +192,7 @@ fn claiming_and_adopting() {
     assert_eq!(t.adopt(&key(3), ip("10.0.0.77")), Ok(()));
     assert_eq!(t.foreign(), [(key(3), ip("10.0.0.77"))]);
     assert_eq!(t.release(&key(3), 0), [ip("10.0.0.77")]);
-    assert_eq!((t.free(false), t.owned(false), t.len()), (4, 7, 1));
+    assert_eq!((t.free(V4), t.owned(V4), t.len()), (4, 7, 1));
 }
 
 #[test]
@@ -205,7 +206,7 @@ fn leases_survive_the_loss_of_their_block() {
     assert_eq!(t.holder(ip("10.0.0.9")), Some(&key(1)));
     // Back again: still leased, not handed out a second time.
     assert_eq!(t.set_blocks(&nets(&["10.0.0.0/24"]), &nets(&["10.0.0.8/29"])), []);
-    assert_eq!(t.free(false), 7);
+    assert_eq!(t.free(V4), 7);
     assert_eq!(t.claim(&key(3), ip("10.0.0.9"), 9), Err(ClaimError::Held { by: key(1) }));
 }
 
@@ -213,19 +214,19 @@ fn leases_survive_the_loss_of_their_block() {
 fn donations() {
     let mut t = table(&["10.0.0.0/24"], &["10.0.0.0/28", "10.0.0.64/26"]);
     // 15 + 64 are free: half is 39, so a /27, from the top.
-    assert_eq!(t.donation(false, None), Some(net("10.0.0.96/27")));
+    assert_eq!(t.donation(V4, None), Some(net("10.0.0.96/27")));
     t.withhold(net("10.0.0.96/27")).unwrap();
     assert!(t.withhold(net("10.0.0.96/28")).is_err());
-    assert_eq!(t.donation(false, None), Some(net("10.0.0.80/28")));
-    assert_eq!(t.donation(true, None), None);
-    assert_eq!(t.donation(false, Some(ip("10.0.0.5"))), Some(net("10.0.0.5/32")));
+    assert_eq!(t.donation(V4, None), Some(net("10.0.0.80/28")));
+    assert_eq!(t.donation(V6, None), None);
+    assert_eq!(t.donation(V4, Some(ip("10.0.0.5"))), Some(net("10.0.0.5/32")));
     for no in ["10.0.0.0", "10.0.0.96", "10.0.0.200", "fd00::1"] {
-        assert_eq!(t.donation(false, Some(ip(no))), None, "{no}");
+        assert_eq!(t.donation(V4, Some(ip(no))), None, "{no}");
     }
     assert_eq!(t.idle_blocks(), nets(&["10.0.0.0/28"]));
     t.unwithhold(net("10.0.0.96/27"));
     assert_eq!(t.idle_blocks().len(), 2);
-    t.allocate(&key(1), false, None, 0).unwrap();
+    t.allocate(&key(1), V4, None, 0).unwrap();
     assert_eq!(t.idle_blocks(), nets(&["10.0.0.64/26"]));
     assert!(t.withhold(net("10.0.0.0/29")).is_err());
     t.release(&key(1), 50);
@@ -235,13 +236,13 @@ fn donations() {
     let mut t = table(&["10.0.0.0/24"], &["10.0.0.8/30"]);
     t.claim(&key(1), ip("10.0.0.10"), 0).unwrap();
     t.release(&key(1), 0);
-    assert_eq!(t.donation(false, None), Some(net("10.0.0.8/31")));
+    assert_eq!(t.donation(V4, None), Some(net("10.0.0.8/31")));
 
     // The last address may go, the useless one never.
     let mut t = table(&["10.0.0.0/24"], &["10.0.0.0/31"]);
-    assert_eq!(t.donation(false, None), Some(net("10.0.0.0/31")));
-    t.allocate(&key(1), false, None, 0).unwrap();
-    assert_eq!(t.donation(false, None), None);
+    assert_eq!(t.donation(V4, None), Some(net("10.0.0.0/31")));
+    t.allocate(&key(1), V4, None, 0).unwrap();
+    assert_eq!(t.donation(V4, None), None);
 }
 
 #[test]
@@ -250,37 +251,37 @@ fn idle_fragments_go_back_and_a_whole_block_stays() {
     let blocks = ["10.0.0.8/29", "10.0.0.16/29", "10.0.0.24/30", "10.0.0.33/32"];
     let (single, four) = (Some(net("10.0.0.33/32")), Some(net("10.0.0.24/30")));
     let mut t = table(&["10.0.0.0/24"], &blocks);
-    assert_eq!((t.surplus(false, 0), t.surplus(true, 0)), (single, None));
+    assert_eq!((t.surplus(V4, 0), t.surplus(V6, 0)), (single, None));
     // Not what is leased, cools down, or is promised.
     t.claim(&key(1), ip("10.0.0.33"), 0).unwrap();
-    assert_eq!(t.surplus(false, 0), four);
+    assert_eq!(t.surplus(V4, 0), four);
     t.release(&key(1), 50);
-    assert_eq!((t.surplus(false, 149), t.surplus(false, 150)), (four, single));
+    assert_eq!((t.surplus(V4, 149), t.surplus(V4, 150)), (four, single));
     t.withhold(net("10.0.0.33/32")).unwrap();
-    assert_eq!(t.surplus(false, 150), four);
+    assert_eq!(t.surplus(V4, 150), four);
     t.withhold(net("10.0.0.24/30")).unwrap();
-    assert_eq!(t.surplus(false, 150), None, "whole blocks stay");
+    assert_eq!(t.surplus(V4, 150), None, "whole blocks stay");
 
     let mut t = table(&["10.0.0.0/24"], &["10.0.0.8/29", "10.0.0.33/32"]);
-    assert_eq!(t.surplus(false, 0), single);
-    t.allocate(&key(1), false, None, 0).unwrap();
-    assert_eq!(t.surplus(false, 0), None, "of the eight that stay it is one");
+    assert_eq!(t.surplus(V4, 0), single);
+    t.allocate(&key(1), V4, None, 0).unwrap();
+    assert_eq!(t.surplus(V4, 0), None, "of the eight that stay it is one");
     t.release(&key(1), 50);
-    assert_eq!((t.surplus(false, 149), t.surplus(false, 150)), (None, single), "it cools down");
+    assert_eq!((t.surplus(V4, 149), t.surplus(V4, 150)), (None, single), "it cools down");
     // Of several ranges the one with the larger blocks says how many stay.
     let mut t = table(&["10.0.0.0/24", "10.1.0.0/16"], &["10.0.0.8/29", "10.0.0.33/32"]);
-    assert_eq!(t.surplus(false, 0), None);
+    assert_eq!(t.surplus(V4, 0), None);
 }
 
 #[test]
 fn vast_blocks_cost_nothing() {
     let mut t = table(&["10.0.0.0/8", "fd00::/48"], &["10.0.0.0/8", "fd00::/48"]);
-    assert_eq!(t.allocate(&key(1), true, None, 0), Ok(ip("fd00::1")));
-    assert_eq!(t.allocate(&key(1), false, None, 0), Ok(ip("10.0.0.1")));
-    assert_eq!(t.free(true), u64::MAX);
-    assert_eq!(t.free(false), (1 << 24) - 3);
-    assert_eq!(t.donation(false, None), Some(net("10.192.0.0/10")));
-    assert_eq!(t.donation(true, None).map(|p| p.prefix_len()), Some(50));
+    assert_eq!(t.allocate(&key(1), V6, None, 0), Ok(ip("fd00::1")));
+    assert_eq!(t.allocate(&key(1), V4, None, 0), Ok(ip("10.0.0.1")));
+    assert_eq!(t.free(V6), u64::MAX);
+    assert_eq!(t.free(V4), (1 << 24) - 3);
+    assert_eq!(t.donation(V4, None), Some(net("10.192.0.0/10")));
+    assert_eq!(t.donation(V6, None).map(|p| p.prefix_len()), Some(50));
 }
 
 #[derive(Debug, Clone)]
@@ -369,15 +370,15 @@ fn check(table: &LeaseTable, model: &Model) {
     listed.sort();
     assert_eq!(listed, model.held.clone().into_iter().collect::<Vec<_>>());
     let free = model.free();
-    assert_eq!(table.free(false), free.len() as u64);
+    assert_eq!(table.free(V4), free.len() as u64);
     let owned: u128 = model.blocks.iter().map(|block| usable_in(&range, block)).sum();
-    assert_eq!(u128::from(table.owned(false)), owned);
+    assert_eq!(u128::from(table.owned(V4)), owned);
     assert_eq!(
         table.withheld().collect::<Vec<_>>(),
         model.withheld.iter().copied().collect::<Vec<_>>()
     );
 
-    let given = table.donation(false, None);
+    let given = table.donation(V4, None);
     assert_eq!(given.is_none(), free.is_empty());
     if let Some(part) = given {
         let count = usable_in(&range, &part) as usize;
@@ -408,7 +409,7 @@ proptest! {
                     let within = within
                         .map(|(i, bits)| IpNet::new(*i.get(&all), 32 - bits).unwrap().trunc());
                     let fits = |a: &IpAddr| within.is_none_or(|net| net.contains(a));
-                    let got = table.allocate(&key(n), false, within, serial);
+                    let got = table.allocate(&key(n), V4, within, serial);
                     let known = model.held.iter().any(|(a, k)| *k == key(n) && fits(a));
                     if known {
                         let address = got.unwrap();
@@ -469,7 +470,7 @@ proptest! {
                 }
                 Step::Donate(address) => {
                     let address = address.map(|i| *i.get(&all));
-                    if let Some(prefix) = table.donation(false, address) {
+                    if let Some(prefix) = table.donation(V4, address) {
                         table.withhold(prefix).unwrap();
                         model.withheld.insert(prefix);
                     } else if let Some(address) = address {

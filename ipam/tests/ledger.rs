@@ -5,6 +5,7 @@ mod common;
 
 use common::{CLUSTER, Log, granted, ip, net, nets, node};
 use weft_ipam::Ledger;
+use weft_proto::Family::{V4, V6};
 use weft_proto::id::{ClusterId, RequestId};
 use weft_proto::ledger::{Command, Op, Outcome, Refusal};
 
@@ -149,7 +150,7 @@ fn blocks_spread_and_grow_side_by_side() {
     let own: Vec<_> = log.ledger.blocks_of(node(1)).map(|b| b.epoch).collect();
     assert_eq!(own, [5, 8, 8, 8]);
     assert_eq!(log.ledger.owner_of(ip("10.40.0.9")).unwrap().owner, node(2));
-    assert_eq!(log.ledger.unowned(false), (1 << 20) - 6 * 64);
+    assert_eq!(log.ledger.unowned(V4), (1 << 20) - 6 * 64);
 }
 
 #[test]
@@ -165,10 +166,10 @@ fn acquire_takes_fragments_last_and_never_useless_ones() {
     let prefixes = nets(&["10.0.0.5/32", "10.0.0.9/32"]);
     log.run(Op::Release { node: node(1), prefixes });
     assert_eq!(granted(&log.acquire(2, 5)), ["10.0.0.5/32"]);
-    assert!(log.ledger.has_some_for(node(2), false));
+    assert!(log.ledger.has_some_for(node(2), V4));
     assert_eq!(granted(&log.acquire(2, 5)), ["10.0.0.9/32"]);
     log.run(Op::Release { node: node(1), prefixes: nets(&["10.0.0.0/32"]) });
-    assert_eq!((log.ledger.unowned(false), log.ledger.has_some_for(node(2), false)), (1, false));
+    assert_eq!((log.ledger.unowned(V4), log.ledger.has_some_for(node(2), V4)), (1, false));
 }
 
 #[test]
@@ -272,7 +273,7 @@ fn quarantine_ends_with_time_and_only_the_former_owner_may_return() {
         refused(log.run(Op::Evict { node: node(1) })),
         Refusal::UnknownNode { node: node(1) }
     );
-    assert_eq!((log.ledger.quarantined(false), log.ledger.unowned(false)), (8, 248));
+    assert_eq!((log.ledger.quarantined(V4), log.ledger.unowned(V4)), (8, 248));
     let resting: Vec<_> = log.ledger.quarantine().map(|r| (r.prefix, r.until_ms)).collect();
     assert_eq!(resting, [(net("10.0.0.8/29"), 1_500)]);
     assert_eq!(
@@ -282,13 +283,13 @@ fn quarantine_ends_with_time_and_only_the_former_owner_may_return() {
     log.now = 1_499;
     log.join(1);
     assert_eq!(granted(&log.claim(1, "10.0.0.13")), ["10.0.0.8/29"]);
-    assert_eq!(log.ledger.quarantined(false), 0);
+    assert_eq!(log.ledger.quarantined(V4), 0);
 
     log.run(Op::Evict { node: node(1) });
     log.now = 1_998;
     assert!(matches!(refused(log.claim(2, "10.0.0.13")), Refusal::Quarantined { .. }));
-    assert_eq!((log.ledger.rested(false, 1_998), log.ledger.rested(false, 1_999)), (0, 8));
-    assert_eq!((log.ledger.rested(true, 1_999), log.ledger.quarantined(false)), (0, 8));
+    assert_eq!((log.ledger.rested(V4, 1_998), log.ledger.rested(V4, 1_999)), (0, 8));
+    assert_eq!((log.ledger.rested(V6, 1_999), log.ledger.quarantined(V4)), (0, 8));
     log.now = 1_999;
     assert_eq!(granted(&log.claim(2, "10.0.0.13")), ["10.0.0.8/29"]);
 }
@@ -305,7 +306,7 @@ fn growing() {
     assert_eq!(grow("10.0.0.0/23"), Outcome::Done);
     assert_eq!(grow("fd00::/64"), Outcome::Done);
     assert_eq!(log.ledger.ranges(), nets(&["10.0.0.0/23", "fd00::/64"]));
-    assert_eq!(log.ledger.unowned(false), 512 - 8);
+    assert_eq!(log.ledger.unowned(V4), 512 - 8);
     // A node still set to the old range may confirm itself; a third one is wrong.
     let mut join = |range: &str| {
         log.run(Op::Join {

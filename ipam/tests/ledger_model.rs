@@ -10,6 +10,7 @@ use common::{CLUSTER, Log, addresses, nets, node};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use weft_ipam::{Ledger, is_reserved};
+use weft_proto::Family;
 use weft_proto::id::{NodeId, RequestId};
 use weft_proto::ledger::{Command, Op, Outcome, Refusal};
 
@@ -36,10 +37,10 @@ impl Model {
         Self { space, members: Vec::new(), clock: 0 }
     }
 
-    fn usable_free(&self, ipv6: bool) -> bool {
+    fn usable_free(&self, family: Family) -> bool {
         let ranges = nets(RANGES);
         self.space.iter().any(|(a, state)| {
-            a.is_ipv6() == ipv6 && *state == State::Free && !is_reserved(&ranges, *a)
+            Family::of(*a) == family && *state == State::Free && !is_reserved(&ranges, *a)
         })
     }
 
@@ -97,7 +98,10 @@ impl Model {
                 }
             }
             (Op::Acquire { ipv6, .. }, Outcome::Refused(Refusal::Exhausted { .. })) => {
-                assert!(!self.usable_free(*ipv6), "refused although addresses are free");
+                assert!(
+                    !self.usable_free(Family::from_flag(*ipv6)),
+                    "refused although addresses are free"
+                );
             }
             (Op::Claim { node, address }, Outcome::Refused(refusal)) => {
                 let state = self.space.get(address);
@@ -129,9 +133,9 @@ impl Model {
         let mut expected = BTreeMap::new();
         for (address, state) in &self.space {
             match state {
-                State::Free => counts[0][usize::from(address.is_ipv6())] += 1,
+                State::Free => counts[0][Family::of(*address) as usize] += 1,
                 State::Owned(owner) => drop(expected.insert(*address, *owner)),
-                State::Resting(..) => counts[1][usize::from(address.is_ipv6())] += 1,
+                State::Resting(..) => counts[1][Family::of(*address) as usize] += 1,
             }
         }
         // Counted over blocks: an address in two blocks would show.
@@ -145,9 +149,9 @@ impl Model {
         for (address, owner) in owned {
             assert_eq!(ledger.owner_of(address).map(|block| block.owner), Some(owner));
         }
-        for ipv6 in [false, true] {
-            assert_eq!(ledger.unowned(ipv6), counts[0][usize::from(ipv6)]);
-            assert_eq!(ledger.quarantined(ipv6), counts[1][usize::from(ipv6)]);
+        for family in Family::ALL {
+            assert_eq!(ledger.unowned(family), counts[0][family as usize]);
+            assert_eq!(ledger.quarantined(family), counts[1][family as usize]);
         }
         let resting = self.space.iter().filter_map(|(address, state)| match state {
             State::Resting(former, until_ms) => Some((*address, *former, *until_ms)),

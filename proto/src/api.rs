@@ -10,11 +10,15 @@ use crate::attachment::AttachmentKey;
 
 pub mod cluster;
 pub mod policy;
+pub mod reason;
+pub mod takeover;
 pub use cluster::{ClusterStatus, NodeSummary};
 pub use policy::{
     PolicyDirection, PolicyPod, PolicyProblem, PolicyRefusedPort, PolicySource, PolicyStatus,
     PolicyTable,
 };
+pub use reason::Reason;
+pub use takeover::{NodeTakeover, OldPod, Stage, TakeoverRequest};
 
 /// Header that carries the local token on requests that change something.
 pub const TOKEN_HEADER: &str = "x-weft-token";
@@ -186,8 +190,8 @@ pub enum Health {
 pub struct Condition {
     /// How bad.
     pub health: Health,
-    /// Stable CamelCase word, for alerts: `NoQuorum`, `RouteOverlap`, …
-    pub reason: String,
+    /// Why, in one word.
+    pub reason: Reason,
     /// What is wrong.
     pub message: String,
     /// What to do next; commands are between backticks.
@@ -207,13 +211,13 @@ impl Condition {
     /// What an operator should know.
     pub fn new(
         health: Health,
-        reason: &str,
+        reason: Reason,
         message: impl Into<String>,
         hint: impl Into<String>,
     ) -> Self {
         Self {
             health,
-            reason: reason.to_owned(),
+            reason,
             message: message.into(),
             hint: hint.into(),
             about: Vec::new(),

@@ -51,7 +51,7 @@ pub enum Op {
     Acquire {
         /// New owner.
         node: NodeId,
-        /// True for IPv6.
+        /// True for IPv6; its bytes are in logs, so it cannot become a [`crate::Family`].
         ipv6: bool,
         /// Whole blocks asked for, 1 to 256.
         count: u32,

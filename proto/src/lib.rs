@@ -7,11 +7,13 @@
 pub mod api;
 pub mod attachment;
 pub mod cni;
+pub mod family;
 pub mod frame;
 pub mod id;
 pub mod ledger;
 pub mod names;
-pub mod netlink;
 pub mod ports;
 pub mod settings;
 pub mod wire;
+
+pub use family::Family;

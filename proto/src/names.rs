@@ -3,6 +3,8 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
+use crate::Family;
+
 /// QUIC port of the mesh (UDP), Weave's control port number.
 pub const MESH_PORT: u16 = 6783;
 /// VXLAN port (UDP), Weave's fast data path port number.
@@ -162,9 +164,9 @@ pub fn vxlan_mac(node: &[u8; 16]) -> [u8; 6] {
 
 /// Gateway on `weft-vx` that stands for a VTEP: the VTEP's own address where
 /// IPv4 goes over IPv4, a link-local one made from it otherwise.
-pub fn vxlan_gateway(vtep: IpAddr, ipv6_route: bool) -> IpAddr {
+pub fn vxlan_gateway(vtep: IpAddr, route: Family) -> IpAddr {
     match vtep {
-        IpAddr::V4(_) if !ipv6_route => vtep,
+        IpAddr::V4(_) if route == Family::V4 => vtep,
         IpAddr::V4(v4) => link_local(fnv64(&[b"vtep", &v4.octets()])),
         IpAddr::V6(v6) => link_local(fnv64(&[b"vtep", &v6.octets()])),
     }

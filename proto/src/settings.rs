@@ -1,5 +1,7 @@
 //! Settings that several parts of the agent follow.
 
+use serde::{Deserialize, Serialize};
+
 /// Whether pods' packets to other nodes are encrypted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum EncryptionMode {
@@ -25,7 +27,8 @@ pub enum UnknownPods {
 }
 
 /// What becomes of the pods of another network on a node where weft starts.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Takeover {
     /// The start waits until that network is gone, and its pods with it.
     #[default]

@@ -203,6 +203,15 @@ fn all() -> Vec<(String, String)> {
     golden.add("tunnel_port", &TunnelPort { port: 6784 });
     golden.add("summary_ask", &SummaryAsk);
     golden.add("summary", &Summary { json: b"{}".to_vec() });
+    golden.add("takeover_ask", &TakeoverAsk { wish: None });
+    for (name, wish) in [
+        ("takeover_on", TakeoverWish::On),
+        ("takeover_undo", TakeoverWish::Undo),
+        ("takeover_finish", TakeoverWish::Finish),
+    ] {
+        golden.add(name, &TakeoverAsk { wish: Some(wish) });
+    }
+    golden.add("takeover_reply", &TakeoverReply { json: b"{}".to_vec() });
     golden.0
 }
 

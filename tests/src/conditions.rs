@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use weft_lab::pods::{Call, Shim};
-use weft_proto::api::{Condition, Status};
+use weft_proto::api::{Condition, Health, Reason, Status};
 
 use crate::{Node, wait_until};
 
@@ -12,12 +12,12 @@ use crate::{Node, wait_until};
 pub const SOON: Duration = Duration::from_secs(60);
 
 /// The condition of this reason.
-pub fn found(status: &Status, reason: &str) -> Option<Condition> {
-    status.conditions.iter().find(|condition| condition.reason == reason).cloned()
+pub fn found(status: &Status, reason: &Reason) -> Option<Condition> {
+    status.conditions.iter().find(|condition| condition.reason == *reason).cloned()
 }
 
 /// Waits until the node says this; what it says.
-pub fn wait_condition(node: &Node, reason: &str) -> Result<Condition> {
+pub fn wait_condition(node: &Node, reason: &Reason) -> Result<Condition> {
     let mut said = None;
     wait_until(&format!("{reason} on {}", node.plan.name), SOON, || {
         let status = node.status()?;
@@ -29,6 +29,20 @@ pub fn wait_condition(node: &Node, reason: &str) -> Result<Condition> {
     })
     .with_context(|| node.log_tail())?;
     said.context("no condition")
+}
+
+/// Waits until each of these nodes says that it is well: a busy machine may give one of them a moment's
+/// reason for something else.
+pub fn wait_well<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Result<()> {
+    for node in nodes {
+        wait_until(&format!("{} to be well", node.plan.name), SOON, || {
+            let status = node.status()?;
+            ensure!(status.health == Health::Ok, "{:?}", status.conditions);
+            Ok(true)
+        })
+        .with_context(|| node.log_tail())?;
+    }
+    Ok(())
 }
 
 /// Waits until the API server answers this node's agent, or does not: the agent knows that some
@@ -56,7 +70,7 @@ pub fn wait_status(shim: &Shim) -> Result<()> {
 }
 
 /// Waits until it does not say so any more.
-pub fn wait_no_condition(node: &Node, reason: &str) -> Result<()> {
+pub fn wait_no_condition(node: &Node, reason: &Reason) -> Result<()> {
     wait_until(&format!("no {reason} on {}", node.plan.name), SOON, || {
         Ok(found(&node.status()?, reason).is_none())
     })

@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -21,10 +20,17 @@ pub struct Tally {
     pub lost: Vec<usize>,
 }
 
-/// A running ping.
+impl Tally {
+    /// Most requests in a row without a reply.
+    pub fn longest_gap(&self) -> usize {
+        self.lost.chunk_by(|a, b| a + 1 == *b).map(<[usize]>::len).max().unwrap_or(0)
+    }
+}
+
+/// A running ping; it ends when it is dropped.
 #[derive(Debug)]
 pub struct Pinger {
-    stop: Arc<AtomicBool>,
+    wanted: Arc<()>,
     sender: JoinHandle<Result<usize>>,
     receiver: JoinHandle<Result<Vec<bool>>>,
 }
@@ -38,50 +44,59 @@ impl Pinger {
     /// The same from any namespace.
     pub fn start_in(from: &Netns, to: IpAddr, period: Duration) -> Result<Self> {
         let echo = Arc::new(Echo::open(from, to)?);
-        let stop = Arc::new(AtomicBool::new(false));
+        let (wanted, sending) = (Arc::new(()), Arc::new(()));
+        let sent_all = Arc::downgrade(&sending);
         let sender = std::thread::spawn({
-            let (echo, stop) = (Arc::clone(&echo), Arc::clone(&stop));
+            let (echo, wanted) = (Arc::clone(&echo), Arc::downgrade(&wanted));
             move || {
                 let start = Instant::now();
                 let mut sent = 0_u32;
-                while !stop.load(Ordering::Relaxed) && sent < u32::from(u16::MAX) {
+                while wanted.strong_count() > 0 && sent < u32::from(u16::MAX) {
                     // A send that fails at once is a lost one, too.
                     let _ = echo.send(sent as u16, 56);
                     sent += 1;
                     std::thread::sleep((period * sent).saturating_sub(start.elapsed()));
                 }
-                stop.store(true, Ordering::Relaxed);
+                drop(sending);
                 Ok(sent as usize)
             }
         });
-        let receiver = std::thread::spawn({
-            let stop = Arc::clone(&stop);
-            move || {
-                let mut seen = vec![false; usize::from(u16::MAX) + 1];
-                let mut quiet = Duration::ZERO;
-                const STEP: Duration = Duration::from_millis(100);
-                // After the last request, whatever is on its way may arrive.
-                while !stop.load(Ordering::Relaxed) || quiet < Duration::from_secs(1) {
-                    match echo.receive(STEP)? {
-                        Some(sequence) => {
-                            seen[usize::from(sequence)] = true;
-                            quiet = Duration::ZERO;
-                        }
-                        None => quiet += STEP,
+        let receiver = std::thread::spawn(move || {
+            let mut seen = vec![false; usize::from(u16::MAX) + 1];
+            let mut quiet = Duration::ZERO;
+            const STEP: Duration = Duration::from_millis(100);
+            // After the last request, whatever is on its way may arrive.
+            while sent_all.strong_count() > 0 || quiet < Duration::from_secs(1) {
+                match echo.receive(STEP)? {
+                    Some(sequence) => {
+                        seen[usize::from(sequence)] = true;
+                        quiet = Duration::ZERO;
                     }
+                    None => quiet += STEP,
                 }
-                Ok(seen)
             }
+            Ok(seen)
         });
-        Ok(Self { stop, sender, receiver })
+        Ok(Self { wanted, sender, receiver })
     }
 
     /// Stops, and counts.
     pub fn stop(self) -> Result<Tally> {
-        self.stop.store(true, Ordering::Relaxed);
+        drop(self.wanted);
         let sent = self.sender.join().map_err(|_| anyhow!("the sender panicked"))??;
         let seen = self.receiver.join().map_err(|_| anyhow!("the receiver panicked"))??;
         let lost = (0..sent).filter(|sequence| !seen[*sequence]).collect();
         Ok(Tally { sent, lost })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_longest_gap_is_in_a_row() {
+        let gap = |lost: &[usize]| Tally { sent: 99, lost: lost.to_vec() }.longest_gap();
+        assert_eq!((gap(&[]), gap(&[3]), gap(&[1, 2, 5, 6, 7, 9])), (0, 1, 3));
     }
 }

@@ -3,7 +3,7 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -15,6 +15,8 @@ use crate::pod::Pod;
 
 const CHUNK: usize = 256 * 1024;
 const STUCK: Duration = Duration::from_secs(20);
+/// Between two numbers of a steady stream.
+const PERIOD: Duration = Duration::from_millis(2);
 
 fn pair(from: &Pod, to: &Pod) -> Result<(TcpStream, TcpStream)> {
     pair_in(&from.netns(), &to.netns(), SocketAddr::new(to.address(), 0), None)
@@ -106,10 +108,10 @@ fn transfer(streams: (TcpStream, TcpStream), bytes: usize) -> Result<f64> {
     Ok(bytes as f64 * 8.0 / start.elapsed().as_secs_f64())
 }
 
-/// A TCP stream that carries a little all the time.
+/// A TCP stream that carries a little all the time, until it is dropped.
 #[derive(Debug)]
 pub struct Steady {
-    stop: Arc<AtomicBool>,
+    wanted: Arc<()>,
     echoed: Arc<AtomicU64>,
     workers: [JoinHandle<Result<()>>; 2],
 }
@@ -117,19 +119,29 @@ pub struct Steady {
 impl Steady {
     /// Starts it: numbers there and back, every two milliseconds.
     pub fn start(from: &Pod, to: &Pod) -> Result<Self> {
-        Self::over(pair(from, to)?)
+        Self::over(pair(from, to)?, PERIOD)
     }
 
     /// The same between any two namespaces; `at` is an address of `to`.
     pub fn start_in(from: &Netns, to: &Netns, at: SocketAddr) -> Result<Self> {
-        Self::over(pair_in(from, to, at, None)?)
+        Self::start_every(PERIOD, from, to, at)
     }
 
-    fn over(streams: (TcpStream, TcpStream)) -> Result<Self> {
+    /// The same with another period: one that lasts long need not take a processor.
+    pub fn start_every(period: Duration, from: &Netns, to: &Netns, at: SocketAddr) -> Result<Self> {
+        Self::over(pair_in(from, to, at, None)?, period)
+    }
+
+    /// The same by another address that leads there, as that of a service.
+    pub fn start_via(from: &Netns, to: &Netns, at: SocketAddr, via: SocketAddr) -> Result<Self> {
+        Self::over(pair_in(from, to, at, Some(via))?, PERIOD)
+    }
+
+    fn over(streams: (TcpStream, TcpStream), period: Duration) -> Result<Self> {
         let (mut client, mut server) = streams;
         client.set_nodelay(true)?;
         server.set_nodelay(true)?;
-        let stop = Arc::new(AtomicBool::new(false));
+        let wanted = Arc::new(());
         let echoed = Arc::new(AtomicU64::new(0));
         let echo = std::thread::spawn(move || -> Result<()> {
             let mut word = [0; 8];
@@ -139,21 +151,21 @@ impl Steady {
             Ok(())
         });
         let ask = std::thread::spawn({
-            let (stop, echoed) = (Arc::clone(&stop), Arc::clone(&echoed));
+            let (wanted, echoed) = (Arc::downgrade(&wanted), Arc::clone(&echoed));
             move || -> Result<()> {
                 let mut word = [0; 8];
-                while !stop.load(Ordering::Relaxed) {
+                while wanted.strong_count() > 0 {
                     let number = echoed.load(Ordering::Relaxed);
                     client.write_all(&number.to_le_bytes())?;
                     client.read_exact(&mut word).context("the stream broke")?;
                     ensure!(word == number.to_le_bytes(), "the stream carried something else");
                     echoed.store(number + 1, Ordering::Relaxed);
-                    std::thread::sleep(Duration::from_millis(2));
+                    std::thread::sleep(period);
                 }
                 Ok(())
             }
         });
-        Ok(Self { stop, echoed, workers: [ask, echo] })
+        Ok(Self { wanted, echoed, workers: [ask, echo] })
     }
 
     /// Numbers echoed so far.
@@ -163,7 +175,7 @@ impl Steady {
 
     /// Stops it; fails if it ever broke.
     pub fn stop(self) -> Result<u64> {
-        self.stop.store(true, Ordering::Relaxed);
+        drop(self.wanted);
         for worker in self.workers {
             worker.join().map_err(|_| anyhow!("a stream worker panicked"))??;
         }

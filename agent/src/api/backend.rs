@@ -7,28 +7,16 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use weft_proto::api::{
-    AttachRequest, Attachment, ClusterStatus, GcReply, GcRequest, LeaseInfo, Readiness, Status,
+    AttachRequest, Attachment, ClusterStatus, GcReply, GcRequest, LeaseInfo, NodeTakeover,
+    Readiness, Status,
 };
 use weft_proto::attachment::AttachmentKey;
+use weft_proto::settings::Takeover;
 
 use futures_util::future::BoxFuture;
 use weft_cluster::leases::BackendError;
 use weft_policy::NO_POLICY;
-use weft_policy::explain::{End, Explanation, PortName};
-use weft_policy::state::Protocol;
-
-/// A connection to be explained.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PolicyQuestion {
-    /// Who opens it.
-    pub from: End,
-    /// To whom.
-    pub to: End,
-    /// With which protocol, if that was said.
-    pub protocol: Option<Protocol>,
-    /// Destination port.
-    pub port: PortName,
-}
+use weft_policy::explain::{Explanation, Question};
 
 /// The agent, as seen from its HTTP endpoint. A dropped future gives up the
 /// request: nothing stays queued for a client that hung up.
@@ -39,16 +27,31 @@ pub trait Backend: Send + Sync + 'static {
     fn cluster(&self) -> BoxFuture<'_, ClusterStatus> {
         Box::pin(std::future::ready(ClusterStatus::new(vec![self.status().into()])))
     }
+    /// How far the node of this name is, or each of the cluster, on the way from another network to weft.
+    fn takeover(
+        &self,
+        node: Option<String>,
+    ) -> BoxFuture<'_, Result<Vec<NodeTakeover>, BackendError>> {
+        let _ = node;
+        Box::pin(std::future::ready(Ok(Vec::new())))
+    }
+    /// Asks a node to go on, or back.
+    fn steer_takeover(
+        &self,
+        node: String,
+        wish: Takeover,
+    ) -> BoxFuture<'_, Result<NodeTakeover, BackendError>> {
+        let _ = wish;
+        let why = format!("no agent of a node `{node}` is known here");
+        Box::pin(std::future::ready(Err(BackendError::NotFound(why))))
+    }
     /// Can ADD be served?
     fn readiness(&self) -> Readiness;
     /// Effective configuration, secrets removed.
     fn config(&self) -> serde_json::Value;
 
     /// Which policies and rules decide about a connection.
-    fn explain(
-        &self,
-        question: PolicyQuestion,
-    ) -> BoxFuture<'_, Result<Explanation, BackendError>> {
+    fn explain(&self, question: Question) -> BoxFuture<'_, Result<Explanation, BackendError>> {
         let _ = question;
         Box::pin(std::future::ready(Err(BackendError::NotFound(NO_POLICY.to_owned()))))
     }

@@ -2,8 +2,6 @@
 
 mod answer;
 pub mod backend;
-#[doc(hidden)]
-pub mod fuzzing;
 mod guard;
 mod pending;
 mod policy;
@@ -25,7 +23,7 @@ pub(crate) use port::port_of;
 pub(crate) use port::{agent_at, is_roots, stranger};
 pub use server::{ApiOptions, serve, serve_readers};
 pub use socket::{SocketError, socket};
-pub use stats::{ApiStats, BUCKETS, HistogramSnapshot, StatsSnapshot};
+pub use stats::{ApiStats, BUCKETS, Histogram, StatsSnapshot};
 pub use token::Token;
 pub(crate) use v1::CONSENT;
 

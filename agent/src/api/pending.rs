@@ -11,6 +11,7 @@ use super::answer::within;
 use super::backend::Backend;
 use weft_cluster::leases::BackendError;
 use weft_host::lock;
+use weft_host::machine::spawn;
 
 /// Most of them.
 const MOST: usize = 256;
@@ -42,7 +43,7 @@ impl Pending {
         if claims.len() >= MOST {
             return false;
         }
-        let task = tokio::spawn(claim(Arc::clone(backend), id.to_owned(), net));
+        let task = spawn(claim(Arc::clone(backend), id.to_owned(), net));
         claims.push(Claim { id: id.to_owned(), net, task });
         true
     }

@@ -8,12 +8,11 @@ use axum::response::Response;
 use serde_json::Value;
 
 use super::answer::{json, v1_error, within};
-use super::backend::PolicyQuestion;
 use super::routes::query;
 use super::v1::{Shared, answer, bad};
 use weft_cluster::leases::BackendError;
 use weft_policy::NO_POLICY;
-use weft_policy::explain::{End, Explanation, PortName};
+use weft_policy::explain::{End, Explanation, PortName, Question};
 use weft_policy::state::Protocol;
 
 /// The engine may be in the middle of a large change.
@@ -44,7 +43,7 @@ fn document(explanation: &Explanation) -> Value {
     value
 }
 
-fn question(raw: Option<&str>) -> Result<PolicyQuestion, String> {
+fn question(raw: Option<&str>) -> Result<Question, String> {
     let given = |name: &str| query(raw, name).filter(|value| !value.is_empty());
     let end = |name: &str| {
         let text = given(name).ok_or_else(|| {
@@ -59,7 +58,7 @@ fn question(raw: Option<&str>) -> Result<PolicyQuestion, String> {
         Protocol::parse(&text.to_ascii_uppercase()).ok_or("protocol: tcp, udp or sctp is expected")
     };
     let protocol = given("protocol").map(protocol).transpose()?;
-    Ok(PolicyQuestion { from, to, protocol, port })
+    Ok(Question { from, to, protocol, port, one_node: false })
 }
 
 #[cfg(test)]

@@ -5,19 +5,17 @@ use std::sync::Arc;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::Response;
+use weft_proto::api::reason::Property;
 use weft_proto::api::{Condition, Health};
 
 use super::answer::{failure, json, later, metrics as metrics_answer, ok};
 use super::routes::{Api, not_found, query};
 use crate::status::{metrics, report, weave};
 
-/// With one of these no pod can start, although the agent itself is ready: the runtime has no plugin
-/// to ask, or an ADD fails. [`readyz`] and the plugin's STATUS do not count them: a Node would be not
-/// ready for them, and the pods that run there be given up.
-const NO_PODS: [&str; 4] = ["CniInstall", "ForeignDevice", "NotJoined", "PolicyRefused"];
-
+/// [`readyz`] and the plugin's STATUS do not count these: a Node would be not ready for them, and the
+/// pods that run there be given up.
 fn keeps_pods_from_starting(condition: &Condition) -> bool {
-    condition.health == Health::Broken && NO_PODS.contains(&condition.reason.as_str())
+    condition.health == Health::Broken && condition.reason.has(Property::StopsPods)
 }
 
 /// The process answers.
@@ -94,16 +92,25 @@ pub(super) async fn prometheus(State(api): State<Arc<Api>>) -> Response {
 
 #[cfg(test)]
 mod tests {
+    use weft_proto::api::Reason;
+
     use super::*;
 
     #[test]
     fn an_agent_that_can_start_no_pods_stops_a_rollout() {
-        let hinders = |health, reason: &str| {
+        let hinders = |health, reason: Reason| {
             let (message, hint) = (String::new(), String::new());
             keeps_pods_from_starting(&Condition::new(health, reason, message, hint))
         };
-        assert!(NO_PODS.iter().all(|reason| hinders(Health::Broken, reason)));
-        assert!(!hinders(Health::Degraded, "ForeignDevice"), "only the tunnel is another's");
-        assert!(!hinders(Health::Broken, "NoOwnAddress"), "addresses may be all that is missing");
+        let found = Reason::ALL.iter().filter(|reason| hinders(Health::Broken, (*reason).clone()));
+        assert_eq!(
+            found.map(Reason::as_str).collect::<Vec<_>>(),
+            ["ForeignDevice", "CniInstall", "PolicyRefused", "NotJoined"]
+        );
+        assert!(!hinders(Health::Degraded, Reason::ForeignDevice), "only the tunnel is another's");
+        assert!(
+            !hinders(Health::Broken, Reason::NoOwnAddress),
+            "addresses may be all that is missing"
+        );
     }
 }

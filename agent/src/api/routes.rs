@@ -147,6 +147,7 @@ pub(super) fn all(api: Arc<Api>) -> Router {
         .route("/v1/ready", get(v1::ready))
         .route("/v1/status", get(v1::status))
         .route("/v1/cluster", get(v1::cluster))
+        .route("/v1/takeover", get(v1::takeover).post(v1::steer_takeover))
         .route("/v1/config", get(v1::config))
         .route("/v1/policy", get(policy::status))
         .route("/v1/policy/explain", get(policy::explain))

@@ -21,6 +21,7 @@ use super::routes::{self, Api, Local};
 use super::stats::ApiStats;
 use super::token::Token;
 use weft_config::Callers;
+use weft_host::machine::spawn_in;
 use weft_host::panics::contained;
 use weft_host::rate_limit::LogSampler;
 
@@ -162,11 +163,14 @@ async fn listen(
         };
         let work = connection(stream, router.clone(), limits, stopping.clone());
         let stats = Arc::clone(&stats);
-        connections.spawn(contained(async move {
-            let open = Open::new(&stats);
-            work.await;
-            drop((open, slot));
-        }));
+        spawn_in(
+            &mut connections,
+            contained(async move {
+                let open = Open::new(&stats);
+                work.await;
+                drop((open, slot));
+            }),
+        );
     }
     // Nobody new; who is being served gets a moment, then all are dropped.
     drop(listener);

@@ -1,7 +1,6 @@
 //! What the endpoint counts about itself.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -12,34 +11,21 @@ use weft_host::lock;
 pub const BUCKETS: [f64; 15] =
     [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 20.0];
 
-type Requests = BTreeMap<(&'static str, &'static str, u16), u64>;
-
 /// Counters of the endpoint; shared by its listeners.
 #[derive(Debug, Default)]
 pub struct ApiStats {
-    requests: Mutex<Requests>,
-    refused: Mutex<BTreeMap<&'static str, u64>>,
-    add: Histogram,
-    del: Histogram,
-    connections: AtomicU64,
+    now: Mutex<StatsSnapshot>,
     /// Set by the listener that takes claims.
     pub(super) pending: OnceLock<Arc<Pending>>,
 }
 
-#[derive(Debug, Default)]
-struct Histogram {
-    // One more than bounds: what is above all of them.
-    buckets: [AtomicU64; BUCKETS.len() + 1],
-    sum_us: AtomicU64,
-}
-
-/// A histogram at one moment.
+/// How long something took.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct HistogramSnapshot {
+pub struct Histogram {
     /// Counts up to each bound of [`BUCKETS`], cumulative; the last is all.
-    pub cumulative: Vec<u64>,
-    /// Sum of all, seconds.
-    pub sum: f64,
+    pub cumulative: [u64; BUCKETS.len() + 1],
+    /// Sum of all.
+    pub sum: Duration,
 }
 
 /// All counters at one moment.
@@ -50,9 +36,9 @@ pub struct StatsSnapshot {
     /// By reason: what was turned away before any route saw it.
     pub refused: BTreeMap<&'static str, u64>,
     /// CNI ADD.
-    pub add: HistogramSnapshot,
+    pub add: Histogram,
     /// CNI DEL.
-    pub del: HistogramSnapshot,
+    pub del: Histogram,
     /// Open connections.
     pub connections: u64,
     /// Claims that go on after their callers were answered.
@@ -60,26 +46,12 @@ pub struct StatsSnapshot {
 }
 
 impl Histogram {
-    fn record(&self, took: Duration) {
-        let seconds = took.as_secs_f64();
-        let bucket = BUCKETS.iter().position(|bound| seconds <= *bound).unwrap_or(BUCKETS.len());
-        self.buckets[bucket].fetch_add(1, Ordering::Relaxed);
-        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        self.sum_us.fetch_add(micros, Ordering::Relaxed);
-    }
-
-    fn snapshot(&self) -> HistogramSnapshot {
-        let mut total = 0;
-        let cumulative = self
-            .buckets
-            .iter()
-            .map(|bucket| {
-                total += bucket.load(Ordering::Relaxed);
-                total
-            })
-            .collect();
-        let sum = Duration::from_micros(self.sum_us.load(Ordering::Relaxed)).as_secs_f64();
-        HistogramSnapshot { cumulative, sum }
+    fn record(&mut self, took: Duration) {
+        let bounds = BUCKETS.into_iter().chain([f64::INFINITY]);
+        for (count, bound) in self.cumulative.iter_mut().zip(bounds) {
+            *count += u64::from(took.as_secs_f64() <= bound);
+        }
+        self.sum = self.sum.saturating_add(took);
     }
 }
 
@@ -92,40 +64,32 @@ impl ApiStats {
         code: u16,
         took: Duration,
     ) {
-        let mut requests = lock(&self.requests);
-        *requests.entry((route, method, code)).or_default() += 1;
-        drop(requests);
+        let mut now = lock(&self.now);
+        *now.requests.entry((route, method, code)).or_default() += 1;
         match (route, method) {
-            ("/v1/attachments", "POST") => self.add.record(took),
-            ("/v1/attachments", "DELETE") => self.del.record(took),
+            ("/v1/attachments", "POST") => now.add.record(took),
+            ("/v1/attachments", "DELETE") => now.del.record(took),
             _ => {}
         }
     }
 
     /// Something was turned away.
     pub(crate) fn refused(&self, reason: &'static str) {
-        let mut refused = lock(&self.refused);
-        *refused.entry(reason).or_default() += 1;
+        *lock(&self.now).refused.entry(reason).or_default() += 1;
     }
 
     pub(super) fn opened(&self) {
-        self.connections.fetch_add(1, Ordering::Relaxed);
+        lock(&self.now).connections += 1;
     }
 
     pub(super) fn closed(&self) {
-        self.connections.fetch_sub(1, Ordering::Relaxed);
+        lock(&self.now).connections -= 1;
     }
 
     /// All counters now.
     pub fn snapshot(&self) -> StatsSnapshot {
-        StatsSnapshot {
-            requests: lock(&self.requests).clone(),
-            refused: lock(&self.refused).clone(),
-            add: self.add.snapshot(),
-            del: self.del.snapshot(),
-            connections: self.connections.load(Ordering::Relaxed),
-            claims: self.pending.get().map_or(0, |pending| pending.count()),
-        }
+        let claims = self.pending.get().map_or(0, |pending| pending.count());
+        StatsSnapshot { claims, ..lock(&self.now).clone() }
     }
 }
 
@@ -140,6 +104,7 @@ pub(super) fn route_of(path: &str) -> &'static str {
         "/v1/peers",
         "/v1/ranges",
         "/v1/recover",
+        "/v1/takeover",
         "/ip",
         "/ipinfo",
         "/ring",
@@ -189,9 +154,8 @@ mod tests {
             stats.answered("/v1/attachments", "POST", 200, Duration::from_millis(ms));
         }
         let add = stats.snapshot().add;
-        assert_eq!(add.cumulative.len(), BUCKETS.len() + 1);
         assert_eq!((add.cumulative[0], add.cumulative[3], add.cumulative[6]), (1, 2, 3));
         assert_eq!(add.cumulative.last(), Some(&4));
-        assert!((add.sum - 60.043).abs() < 1e-9);
+        assert_eq!(add.sum, Duration::from_millis(60_043));
     }
 }

@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use weft_proto::api::{AttachRequest, GcRequest};
+use weft_proto::api::{AttachRequest, GcRequest, TakeoverRequest};
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::names::ADD_PATIENCE;
 
@@ -135,6 +135,18 @@ pub(super) async fn status(State(api): Shared) -> Response {
 /// `GET /v1/cluster`.
 pub(super) async fn cluster(State(api): Shared) -> Response {
     json(StatusCode::OK, &api.backend.cluster().await)
+}
+
+/// `GET /v1/takeover`, of all nodes or with `?node=NAME`.
+pub(super) async fn takeover(State(api): Shared, RawQuery(raw): RawQuery) -> Response {
+    let node = query(raw.as_deref(), "node");
+    answer(within(CLUSTER, api.backend.takeover(node)).await)
+}
+
+/// `POST /v1/takeover`.
+pub(super) async fn steer_takeover(State(api): Shared, request: Request) -> Answer {
+    let TakeoverRequest { node, wish } = read(&api, request, api.limits.max_body).await?;
+    Ok(answer(within(CLUSTER, api.backend.steer_takeover(node, wish)).await))
 }
 
 /// `GET /v1/config`.

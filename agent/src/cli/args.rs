@@ -145,8 +145,24 @@ pub(super) enum Cmd {
         #[command(flatten)]
         output: OutputArg,
     },
-    /// What TAKEOVER=on would do with this machine's pods of another network; changes nothing
+    /// From flannel or Weave Net to weft with running pods, one node after another; without nodes: what
+    /// would happen on this machine
     Takeover {
+        /// Names of nodes
+        nodes: Vec<String>,
+        /// All nodes of the cluster
+        #[arg(short, long, conflicts_with = "nodes")]
+        all: bool,
+        /// Only say what would happen, and what is in the way, on all nodes or on these (exit code 1:
+        /// something is)
+        #[arg(long)]
+        check: bool,
+        /// Back: give the pods to the network that they came from
+        #[arg(long, conflicts_with = "check")]
+        undo: bool,
+        /// At the end: remove what that network has left
+        #[arg(long, conflicts_with_all = ["check", "undo"])]
+        finish: bool,
         #[command(flatten)]
         output: OutputArg,
     },

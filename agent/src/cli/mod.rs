@@ -7,6 +7,7 @@ mod explain;
 mod out;
 mod recover;
 mod remote;
+mod takeover;
 
 use std::ffi::OsString;
 use std::io::IsTerminal;
@@ -17,6 +18,7 @@ use serde_json::json;
 use tracing_subscriber::fmt;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
+use weft_proto::settings::Takeover;
 
 pub use args::Output;
 use args::{Cli, Cmd, PolicyCmd};
@@ -84,10 +86,18 @@ fn dispatch(cli: Cli, flags: &Flags, env: &dyn Env, hooks: Hooks) -> ExitCode {
             }
             Err(errors) => refuse(&errors),
         },
-        Some(Cmd::Takeover { output }) => match Config::parse(env, flags) {
-            Ok(config) => finish(takeover(&config, output.output)),
-            Err(errors) => refuse(&errors),
-        },
+        Some(Cmd::Takeover { nodes, all: false, check: false, undo, finish: ends, output })
+            if nodes.is_empty() =>
+        {
+            if undo || ends {
+                complain("agent: which nodes? Name them, or say --all");
+                return ExitCode::from(USAGE);
+            }
+            match Config::parse(env, flags) {
+                Ok(config) => finish(report_takeover(&config, output.output)),
+                Err(errors) => refuse(&errors),
+            }
+        }
         Some(Cmd::Cleanup { stay, output }) => match Config::parse(env, flags) {
             Ok(config) => finish(cleanup(&config, output.output, stay, hooks)),
             Err(errors) => refuse(&errors),
@@ -132,11 +142,23 @@ fn ask(command: Cmd, client: &Client) -> ExitCode {
         Cmd::Recover { yes, force, output } => {
             finish(recover::recover(client, yes, force, output.output))
         }
+        Cmd::Takeover { nodes, check, undo, finish: ends, output, .. } => {
+            let (nodes, output) = (nodes.into_iter().collect(), output.output);
+            let wish = match (undo, ends) {
+                (true, _) => Takeover::Undo,
+                (_, true) => Takeover::Finish,
+                _ => Takeover::On,
+            };
+            if check {
+                finish(takeover::check(client, &nodes, output))
+            } else {
+                finish(takeover::go(client, &nodes, wish, output))
+            }
+        }
         // Handled before an agent is looked for.
         Cmd::Run
         | Cmd::Explain { .. }
         | Cmd::Cleanup { .. }
-        | Cmd::Takeover { .. }
         | Cmd::Version { .. }
         | Cmd::Lab { .. } => ExitCode::FAILURE,
     }
@@ -168,7 +190,7 @@ fn cleanup(config: &Config, output: Output, stay: bool, hooks: Hooks) -> anyhow:
 }
 
 /// Exit code 1 if something is in the way.
-fn takeover(config: &Config, output: Output) -> anyhow::Result<ExitCode> {
+fn report_takeover(config: &Config, output: Output) -> anyhow::Result<ExitCode> {
     let found = crate::takeover::report(config)?;
     let text = match output {
         Output::Json => serde_json::to_string_pretty(&found)?,

@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::process::ExitCode;
 
 use serde_json::{Value, json};
-use weft_proto::api::{Condition, Status, VoterStatus};
+use weft_proto::api::{Condition, Reason, Status, VoterStatus};
 
 use super::args::Output;
 use super::client::Client;
@@ -55,7 +55,7 @@ fn names<'a>(voters: impl Iterator<Item = &'a VoterStatus>) -> String {
 
 /// Who refuses this node lives: a recovery would make a second history.
 fn refusal(status: &Status) -> Option<&Condition> {
-    status.conditions.iter().find(|c| c.reason == "RefusedByPeer")
+    status.conditions.iter().find(|c| c.reason == Reason::RefusedByPeer)
 }
 
 /// Why the agent would refuse to, although it sees no quorum.
@@ -159,7 +159,7 @@ mod tests {
         }
         status.conditions.push(Condition::new(
             Health::Degraded,
-            "RefusedByPeer",
+            Reason::RefusedByPeer,
             "192.0.2.9 refused this node: the cluster key differs",
             "correct it",
         ));

@@ -1,6 +1,6 @@
 //! Whether this node is in its cluster, whether that decides, and who may join it.
 
-use weft_proto::api::{Condition, ConsensusStatus, Health};
+use weft_proto::api::{Condition, ConsensusStatus, Health, Reason};
 
 use super::Here;
 use weft_cluster::leases::Leaving;
@@ -15,14 +15,15 @@ pub(crate) fn quorum(
     let Some(why) = consensus.waiting.clone() else {
         let why = "this node is not a member of the cluster yet".to_owned();
         let hint = "wait a few seconds; if it stays so, look at the agent's log";
-        return (!here.joined).then(|| Condition::new(Health::Broken, "NotJoined", why, hint));
+        return (!here.joined)
+            .then(|| Condition::new(Health::Broken, Reason::NotJoined, why, hint));
     };
     // Whoever knows the cause knows best what helps. Not beside living voters that refuse this node.
     if let Some(hint) = consensus.hint.clone().filter(|_| !refused) {
         let (health, reason) = if here.joined {
-            (Health::Degraded, "NoQuorum")
+            (Health::Degraded, Reason::NoQuorum)
         } else {
-            (Health::Broken, "NotJoined")
+            (Health::Broken, Reason::NotJoined)
         };
         return Some(Condition::new(health, reason, why, hint));
     }
@@ -49,7 +50,7 @@ pub(crate) fn quorum(
              open to them. If they are lost for good, ask what can be done: `agent recover`"
         )
     };
-    Some(Condition::new(Health::Degraded, "NoQuorum", why, hint))
+    Some(Condition::new(Health::Degraded, Reason::NoQuorum, why, hint))
 }
 
 /// What helps depends on how far this node has come: to others, to their settings, to a quorum.
@@ -66,7 +67,7 @@ fn not_joined(why: String, quorum: bool, here: &Here<'_>, refused: bool) -> Cond
             here.port
         )
     };
-    Condition::new(Health::Broken, "NotJoined", why, hint)
+    Condition::new(Health::Broken, Reason::NotJoined, why, hint)
 }
 
 /// This node hands its blocks back, so no pod can start here.
@@ -78,7 +79,7 @@ pub(crate) fn leaving(leaving: Leaving) -> Option<Condition> {
         "after DELETE /peer: restart the agent to join again; on the way to another cluster it \
          does so by itself, once STATE_DIR can be written"
     };
-    Some(Condition::new(Health::Broken, "Leaving", why.to_owned(), hint))
+    Some(Condition::new(Health::Broken, Reason::Leaving, why.to_owned(), hint))
 }
 
 /// Whoever reaches the port of the mesh can be a node, and see every packet that is sent to it.
@@ -86,7 +87,7 @@ pub(crate) fn open_mesh(keyed: bool, port: u16) -> Option<Condition> {
     (!keyed).then(|| {
         Condition::new(
             Health::Degraded,
-            "OpenMesh",
+            Reason::OpenMesh,
             format!("there is no cluster key: every machine that reaches UDP {port} can join"),
             "make a key: `openssl rand -hex 32`, set it as PASSWORD on every node, and restart all \
              agents at once: those with a key and those without one do not talk to each other. Pods \

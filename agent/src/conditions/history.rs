@@ -10,9 +10,8 @@ use std::time::{Duration, Instant};
 use weft_proto::api::Condition;
 
 use crate::status::{History, Kept};
-use weft_host::files;
-use weft_host::lock;
 use weft_host::machine::now_ms;
+use weft_host::{files, lock};
 
 /// File in RUN_DIR, which is gone after a reboot, as are most conditions.
 const FILE: &str = "conditions.json";
@@ -92,7 +91,7 @@ fn boot() -> Option<(String, Duration)> {
 
 #[cfg(test)]
 mod tests {
-    use weft_proto::api::Health;
+    use weft_proto::api::{Health, Reason};
 
     use super::*;
     use weft_testkit::TempDir;
@@ -100,7 +99,7 @@ mod tests {
     #[test]
     fn the_next_life_knows_when_a_condition_began() {
         let dir = TempDir::new();
-        let dead = || [Condition::new(Health::Degraded, "PeerDead", "n3", "").about(["n3"])];
+        let dead = || [Condition::new(Health::Degraded, Reason::PeerDead, "n3", "").about(["n3"])];
         let first = Findings::open(&dir);
         first.keep();
         assert!(!dir.join(FILE).exists(), "a node that is well writes nothing");

@@ -1,9 +1,9 @@
 //! Members of the cluster that do not answer.
 
 use weft_ipam::ledger::Ledger;
-use weft_proto::api::{Condition, Health, MemberStatus};
+use weft_proto::api::{Condition, Health, MemberStatus, Reason};
 
-use super::{Here, NAMED};
+use super::{Here, NAMED, removal};
 use weft_host::text::{count, first_of};
 
 /// Members of the cluster that do not answer. Others can be neither missed nor removed.
@@ -43,7 +43,7 @@ impl Silent<'_> {
             format!("nodes {listed} do not answer; they own {blocks}")
         };
         let hint = self.hint(&names, first, here);
-        Some(Condition::new(Health::Degraded, "PeerDead", message, hint).about(names))
+        Some(Condition::new(Health::Degraded, Reason::PeerDead, message, hint).about(names))
     }
 
     fn hint(&self, names: &[String], first: &str, here: &Here<'_>) -> String {
@@ -55,8 +55,12 @@ impl Silent<'_> {
         let one = names.len() == 1;
         let removal = match (self.decides, one) {
             (false, _) => "nodes can be removed again once there is a quorum".to_owned(),
-            (true, true) => format!("if it is gone for good: `agent rmpeer {first}`"),
-            (true, false) => "for each that is gone for good: `agent rmpeer NAME`".to_owned(),
+            (true, true) => {
+                format!("if it is gone for good: {}", removal(first, here.kubernetes))
+            }
+            (true, false) => {
+                format!("for each that is gone for good: {}", removal("NAME", here.kubernetes))
+            }
         };
         match (here.alone, one) {
             // With two nodes it may well be this one that is cut off.
@@ -85,7 +89,7 @@ impl Silent<'_> {
             let message = format!("{} {verb} not answer at the moment", first_of(names.iter(), NAMED));
             let hint = "nothing yet: agents restart within seconds. If it stays so, `PeerDead` says \
                         what to do";
-            Condition::new(Health::Ok, "PeerSilent", message, hint).about(names)
+            Condition::new(Health::Ok, Reason::PeerSilent, message, hint).about(names)
         })
     }
 }

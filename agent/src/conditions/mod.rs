@@ -13,7 +13,8 @@ mod supply;
 
 use std::cmp::Reverse;
 
-use weft_proto::api::{Condition, ConsensusStatus, Health, IpamStatus};
+use weft_proto::api::reason::Property;
+use weft_proto::api::{Condition, ConsensusStatus, Health, IpamStatus, Reason};
 use weft_proto::id::NodeId;
 
 use weft_cluster::leases::LeaseStats;
@@ -25,38 +26,6 @@ pub(crate) use refusals::{HEARD, refused};
 
 /// Nodes named in a condition; the rest is a number.
 pub(crate) const NAMED: usize = 5;
-
-/// Conditions that cause others, in the order in which they have to be mended. They are shown
-/// first.
-const CAUSES: [&str; 13] = [
-    "NoUnderlay",
-    "RunDirRemoved",
-    "StateDirUnwritable",
-    "StoreFailed",
-    "SlowDisk",
-    "RefusedByPeer",
-    "PeerRefused",
-    "ForeignDevice",
-    "KernelRefused",
-    "RouteOverlap",
-    "ForwardDrop",
-    "NoEncryption",
-    "PeerUnencrypted",
-];
-/// Conditions that are mostly caused by others, in the same order. They are shown last.
-const EFFECTS: [&str; 7] = [
-    "NoQuorum",
-    "PeerDead",
-    "NotJoined",
-    "NoOwnAddress",
-    "NotReady",
-    "AddressWanted",
-    "PolicyNotKept",
-];
-/// Without a place in the cluster no pod can start.
-const OUTSIDE: [&str; 2] = ["NotJoined", "NoOwnAddress"];
-/// What keeps a node outside is as bad as that, though a member can live with it for a while.
-const KEEPS_OUT: [&str; 4] = ["NoUnderlay", "PeerIsSelf", "NoQuorum", "Exhausted"];
 
 /// This node, as far as others matter.
 pub(crate) struct Here<'a> {
@@ -73,8 +42,17 @@ pub(crate) struct Here<'a> {
     /// It has a cluster key; and its fingerprint, if that is known by now.
     pub(crate) keyed: bool,
     pub(crate) fingerprint: Option<String>,
+    /// Members have Nodes in Kubernetes.
+    pub(crate) kubernetes: bool,
     /// The name of a member of the cluster.
     pub(crate) member: &'a dyn Fn(NodeId) -> Option<String>,
+}
+
+/// The command that removes a node for good. Kubernetes would go on counting on a Node that only weft
+/// has removed.
+pub(crate) fn removal(name: &str, kubernetes: bool) -> String {
+    let command = if kubernetes { "kubectl delete node" } else { "agent rmpeer" };
+    format!("`{command} {name}`")
 }
 
 /// Adds to the conditions of the parts what follows from refusals, consensus and leases; worst
@@ -84,37 +62,30 @@ pub(crate) fn judge(
     here: &Here<'_>,
     refusals: &[Refusal],
     consensus: &ConsensusStatus,
-    stand: &LeaseStats,
+    stats: &LeaseStats,
     ipam: &IpamStatus,
 ) -> Vec<Condition> {
     // `IdentityCopied` says the same as the refusal of a copy, and better.
-    let copied = all.iter().any(|c| c.reason == "IdentityCopied");
+    let copied = all.iter().any(|c| c.reason == Reason::IdentityCopied);
     let decides = consensus.quorum && consensus.waiting.is_none();
     all.extend(refusals::conditions(refusals, here, decides, copied));
     all.extend(cluster::quorum(consensus, here, refused(refusals).is_some()));
-    all.extend(cluster::leaving(stand.leaving));
-    let unwritten = supply::unwritten(&mut all, stand);
+    all.extend(cluster::leaving(stats.leaving));
+    let unwritten = supply::unwritten(&mut all, stats);
     all.extend(unwritten);
-    all.extend(supply::addresses(stand, ipam));
+    all.extend(supply::addresses(stats, ipam, here.kubernetes));
     // Two parts may have noticed the same full disk.
     let mut full = false;
-    all.retain(|c| c.reason != "StateDirUnwritable" || !std::mem::replace(&mut full, true));
-    let outside = all.iter().any(|c| OUTSIDE.contains(&c.reason.as_str()));
+    all.retain(|c| c.reason != Reason::StateDirUnwritable || !std::mem::replace(&mut full, true));
+    let outside = all.iter().any(|c| c.reason.has(Property::Outside));
+    // What keeps a node outside is as bad as that.
     let weight = |c: &Condition| match c.health {
-        Health::Degraded if outside && KEEPS_OUT.contains(&c.reason.as_str()) => Health::Broken,
+        Health::Degraded if outside && c.reason.has(Property::KeepsOut) => Health::Broken,
         health => health,
     };
-    let place = |c: &Condition| (Reverse(weight(c)), rank(&c.reason));
+    let place = |c: &Condition| (Reverse(weight(c)), c.reason.rank());
     all.sort_by(|a, b| place(a).cmp(&place(b)).then_with(|| a.reason.cmp(&b.reason)));
     all
-}
-
-/// Place on the screen: causes first, since to mend an effect instead may do harm.
-fn rank(reason: &str) -> usize {
-    let place = |list: &[&str]| list.iter().position(|known| *known == reason);
-    place(&CAUSES)
-        .or_else(|| place(&EFFECTS).map(|at| CAUSES.len() + 1 + at))
-        .unwrap_or(CAUSES.len())
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Whether a pod could start here now, and why not.
 
-use weft_proto::api::{Health, Readiness};
+use weft_proto::api::{Health, Readiness, Reason};
 
 use crate::conditions::refused;
 use crate::daemon::App;
@@ -18,7 +18,7 @@ impl App {
 
     /// A used-up range is no reason: kubelet would leave the pods that run alone, too.
     pub(crate) fn build_readiness(&self) -> Readiness {
-        let stand = self.ipam.stand();
+        let stats = self.ipam.stats();
         let own = !self.own_addresses().is_empty();
         let data = self.dataplane.status();
         let (mut refusals, mut awaited) = (Vec::new(), Vec::new());
@@ -28,7 +28,7 @@ impl App {
             Gate::Open if !own => {
                 // A member without an address of its own lacks addresses, not a cluster.
                 let joined = self.consensus.ledger().member(self.me).is_some();
-                let lacks = stand.exhausted.clone().or_else(|| stand.blocked.clone());
+                let lacks = stats.exhausted.clone().or_else(|| stats.blocked.clone());
                 awaited.push(lacks.filter(|_| joined).unwrap_or_else(|| self.why_not_joined()));
             }
             Gate::Open => {}
@@ -44,23 +44,23 @@ impl App {
             (if passes { &mut awaited } else { &mut refusals }).push(why);
         }
         refusals.extend(self.misplaced());
-        refusals.extend(self.broken("RunDirRemoved"));
-        if stand.unwritten.is_none() {
-            awaited.extend(self.broken("RunDirUnwritable"));
+        refusals.extend(self.broken(Reason::RunDirRemoved));
+        if stats.unwritten.is_none() {
+            awaited.extend(self.broken(Reason::RunDirUnwritable));
         }
-        readiness(connectivity, refusals, awaited, &stand)
+        readiness(connectivity, refusals, awaited, &stats)
     }
 
     /// Why nothing new may start here although there are addresses: they are of a cluster
     /// that this machine has left.
     pub(crate) fn misplaced(&self) -> Option<String> {
-        self.broken("ClusterDiffers")
+        self.broken(Reason::ClusterDiffers)
     }
 
     /// What that condition says, if no pod can start for it.
-    fn broken(&self, reason: &str) -> Option<String> {
+    fn broken(&self, reason: Reason) -> Option<String> {
         let all = lock(&self.health.conditions);
-        let found = all.get(reason).filter(|c| c.health == Health::Broken);
+        let found = all.get(&(reason, "")).filter(|c| c.health == Health::Broken);
         found.map(|c| c.message.clone())
     }
 }
@@ -89,13 +89,13 @@ fn readiness(
     connectivity: bool,
     refusals: Vec<String>,
     awaited: Vec<String>,
-    stand: &LeaseStats,
+    stats: &LeaseStats,
 ) -> Readiness {
     let mut reasons = refusals;
-    reasons.extend(stand.leaving.why().map(str::to_owned));
+    reasons.extend(stats.leaving.why().map(str::to_owned));
     let refuses = !reasons.is_empty();
     reasons.extend(awaited);
-    reasons.extend(stand.unwritten.as_deref().map(unwritable));
+    reasons.extend(stats.unwritten.as_deref().map(unwritable));
     let ready = reasons.is_empty();
     Readiness { ready, connectivity, passing: !ready && !refuses, reasons }
 }
@@ -110,9 +110,9 @@ mod tests {
 
     #[test]
     fn a_full_disk_passes_and_a_refusal_does_not() {
-        let told = |refusals: &[&str], stand: &LeaseStats| {
+        let told = |refusals: &[&str], stats: &LeaseStats| {
             let refusals = refusals.iter().map(ToString::to_string).collect();
-            let told = readiness(true, refusals, Vec::new(), stand);
+            let told = readiness(true, refusals, Vec::new(), stats);
             assert_eq!(told.ready, told.reasons.is_empty());
             (told.ready, told.passing)
         };
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn a_node_that_has_to_encrypt_and_cannot_is_cut_off() {
-        let why = condition("NoEncryption", "no WireGuard".to_owned(), "");
+        let why = condition(Reason::NoEncryption, "no WireGuard".to_owned(), "");
         let unable = Told { conditions: vec![why], ..Told::default() };
         assert_eq!(
             cut_off(EncryptionMode::Require, &unable),

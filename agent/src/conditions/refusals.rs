@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::wire::v1::Failure;
 
 use super::{Here, NAMED};
@@ -105,14 +105,14 @@ fn told(whose: Whose, group: &[&Refusal], keyless: bool, here: &Here<'_>) -> Opt
     let (health, reason, message) = match whose {
         Whose::Ours => {
             let health = if here.joined { Health::Degraded } else { Health::Broken };
-            (health, "RefusedByPeer", format!("{names} refused this node: {why}"))
+            (health, Reason::RefusedByPeer, format!("{names} refused this node: {why}"))
         }
         Whose::Unknown => {
-            (Health::Degraded, "PeerRefused", format!("this node refused {names}: {why}"))
+            (Health::Degraded, Reason::PeerRefused, format!("this node refused {names}: {why}"))
         }
         Whose::Members => (
             Health::Degraded,
-            "PeerRefused",
+            Reason::PeerRefused,
             format!("{names} of this cluster cannot talk to the other nodes: {why}"),
         ),
         Whose::Theirs => {
@@ -121,7 +121,7 @@ fn told(whose: Whose, group: &[&Refusal], keyless: bool, here: &Here<'_>) -> Opt
                 (Failure::WRONG_KEY, false) => "tried to join with another cluster key".to_owned(),
                 _ => format!("tried to join, and was refused: {why}"),
             };
-            (Health::Ok, "PeerRefused", format!("{names} {tried}"))
+            (Health::Ok, Reason::PeerRefused, format!("{names} {tried}"))
         }
     };
     Some(Condition::new(health, reason, message, hint(whose, first, here)).about(about))

@@ -1,7 +1,8 @@
 //! Whether pods get addresses, and whether leases can be written down.
 
-use weft_proto::api::{Condition, Health, IpamStatus};
+use weft_proto::api::{Condition, Health, IpamStatus, Reason};
 
+use super::removal;
 use crate::daemon::status::run_dir_unwritable;
 use weft_cluster::leases::LeaseStats;
 
@@ -10,10 +11,10 @@ const NEARLY: u64 = 95;
 
 /// Leases cannot be written down. Whoever looks after the files in RUN_DIR may have said so already,
 /// and better; or has only found out that there is little room.
-pub(crate) fn unwritten(all: &mut Vec<Condition>, stand: &LeaseStats) -> Option<Condition> {
-    let why = stand.unwritten.as_deref()?;
+pub(crate) fn unwritten(all: &mut Vec<Condition>, stats: &LeaseStats) -> Option<Condition> {
+    let why = stats.unwritten.as_deref()?;
     let of_run_dir =
-        |c: &Condition| matches!(c.reason.as_str(), "RunDirRemoved" | "RunDirUnwritable");
+        |c: &Condition| matches!(c.reason, Reason::RunDirRemoved | Reason::RunDirUnwritable);
     if all.iter().any(|c| of_run_dir(c) && c.health == Health::Broken) {
         return None;
     }
@@ -22,31 +23,35 @@ pub(crate) fn unwritten(all: &mut Vec<Condition>, stand: &LeaseStats) -> Option<
 }
 
 /// There is no address for a new pod, for good or for now; or there will soon be none.
-pub(crate) fn addresses(stand: &LeaseStats, ipam: &IpamStatus) -> Option<Condition> {
-    if let Some(why) = &stand.exhausted {
+pub(crate) fn addresses(
+    stats: &LeaseStats,
+    ipam: &IpamStatus,
+    kubernetes: bool,
+) -> Option<Condition> {
+    if let Some(why) = &stats.exhausted {
         return Some(Condition::new(
             Health::Degraded,
-            "Exhausted",
+            Reason::Exhausted,
             why.clone(),
             "delete pods, or add a range: `agent grow RANGE` (it cannot be taken back; if kube-proxy \
              has a clusterCIDR, that must hold it). Running pods are not affected",
         ));
     }
     // Without a reason the next block is on its way.
-    if let Some(why) = stand.blocked.as_ref().filter(|_| !stand.waiting.is_empty()) {
+    if let Some(why) = stats.blocked.as_ref().filter(|_| !stats.waiting.is_empty()) {
         return Some(Condition::new(
             Health::Degraded,
-            "AddressWanted",
-            format!("requests that wait for an address: {}: {why}", stand.waiting.len()),
+            Reason::AddressWanted,
+            format!("requests that wait for an address: {}: {why}", stats.waiting.len()),
             "see the conditions about quorum and peers, also on the voters",
         ));
     }
-    low(ipam)
+    low(ipam, kubernetes)
 }
 
 /// Nearly all addresses of the cluster are in use. A pod has one of each family, so the smaller range
 /// counts.
-fn low(ipam: &IpamStatus) -> Option<Condition> {
+fn low(ipam: &IpamStatus, kubernetes: bool) -> Option<Condition> {
     let leases = ipam.owners.iter().map(|owner| u64::from(owner.leases)).sum::<u64>();
     let ranges = [Some(ipam.usable), ipam.ipv6.map(|second| second.usable)];
     let usable = ranges.into_iter().flatten().filter(|usable| *usable > 0).min()?;
@@ -58,13 +63,19 @@ fn low(ipam: &IpamStatus) -> Option<Condition> {
         ipam.owners.iter().filter(|owner| !owner.alive).map(|owner| owner.name.as_str()).collect();
     let remove = match lost[..] {
         [] => String::new(),
-        [one] => format!(". If {one} is gone for good, that frees its own: `agent rmpeer {one}`"),
-        _ => ". Nodes that are gone for good still have some: `agent rmpeer NAME`".to_owned(),
+        [one] => {
+            let command = removal(one, kubernetes);
+            format!(". If {one} is gone for good, that frees its own: {command}")
+        }
+        _ => {
+            let command = removal("NAME", kubernetes);
+            format!(". Nodes that are gone for good still have some: {command}")
+        }
     };
     let left = if left == 1 { "1 address is".to_owned() } else { format!("{left} addresses are") };
     Some(Condition::new(
         Health::Degraded,
-        "AddressesLow",
+        Reason::AddressesLow,
         format!("{left} left for new pods, of {usable} in the whole cluster"),
         format!(
             "add a range before they are used up: `agent grow RANGE` (it cannot be taken back; if \

@@ -1,7 +1,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use weft_proto::api::{FamilyStatus, MemberStatus, OwnerStatus, VoterStatus};
+use weft_proto::api::{FamilyStatus, MemberStatus, OwnerStatus, Reason, VoterStatus};
 use weft_proto::id::ClusterId;
 use weft_proto::ledger::Op;
 use weft_proto::wire::v1::Failure;
@@ -31,6 +31,7 @@ fn here() -> Here<'static> {
         port: 7001,
         keyed: true,
         fingerprint: Some("0badcafe".into()),
+        kubernetes: false,
         member: &member,
     }
 }
@@ -50,8 +51,8 @@ fn refusal(by_us: bool) -> Refusal {
     }
 }
 
-fn reasons(all: &[Condition]) -> Vec<(Health, &str)> {
-    all.iter().map(|c| (c.health, c.reason.as_str())).collect()
+fn reasons(all: &[Condition]) -> Vec<(Health, Reason)> {
+    all.iter().map(|c| (c.health, c.reason.clone())).collect()
 }
 
 fn quorum(waiting: Option<&str>) -> ConsensusStatus {
@@ -64,12 +65,12 @@ fn quorum(waiting: Option<&str>) -> ConsensusStatus {
 
 /// What follows for a node without trouble of its own.
 fn judged(here: &Here<'_>, refusals: &[Refusal], waiting: Option<&str>) -> Vec<Condition> {
-    let (stand, ipam) = (LeaseStats::default(), IpamStatus::default());
-    judge(Vec::new(), here, refusals, &quorum(waiting), &stand, &ipam)
+    let (stats, ipam) = (LeaseStats::default(), IpamStatus::default());
+    judge(Vec::new(), here, refusals, &quorum(waiting), &stats, &ipam)
 }
 
-fn with_stand(all: Vec<Condition>, stand: &LeaseStats) -> Vec<Condition> {
-    judge(all, &here(), &[], &quorum(None), stand, &IpamStatus::default())
+fn with_stats(all: Vec<Condition>, stats: &LeaseStats) -> Vec<Condition> {
+    judge(all, &here(), &[], &quorum(None), stats, &IpamStatus::default())
 }
 
 #[test]
@@ -83,7 +84,7 @@ fn whoever_comes_with_other_settings_makes_no_member_ill() {
     for code in [Failure::WRONG_KEY, Failure::RANGE, Failure::NAME, Failure::CLUSTER] {
         let stranger = [Refusal { code, ..refusal(false) }, Refusal { code, ..refusal(true) }];
         let all = judged(&here(), &stranger, None);
-        assert_eq!(reasons(&all), [(Health::Ok, "PeerRefused")], "{code}");
+        assert_eq!(reasons(&all), [(Health::Ok, Reason::PeerRefused)], "{code}");
         assert!(all[0].message.contains("192.0.2.9 (calls itself n9)"), "{}", all[0].message);
         assert!(all[0].hint.starts_with("nothing is wrong here"), "{}", all[0].hint);
         assert_eq!(all[0].about, ["192.0.2.9"]);
@@ -108,13 +109,13 @@ fn a_member_with_other_settings_is_missed_and_named() {
         ..refusal(true)
     };
     let all = judged(&here(), std::slice::from_ref(&lost), None);
-    assert_eq!(reasons(&all), [(DEGRADED, "PeerRefused")]);
+    assert_eq!(reasons(&all), [(DEGRADED, Reason::PeerRefused)]);
     assert!(all[0].message.starts_with("n3 of this cluster cannot"), "{}", all[0].message);
     assert!(all[0].hint.starts_with("on that node, set the PASSWORD"), "{}", all[0].hint);
     assert_eq!(all[0].about, ["n3"]);
     // A copy of it is not it.
     let copy = Refusal { code: Failure::CLONE, ..lost };
-    assert_eq!(reasons(&judged(&here(), &[copy], None)), [(Health::Ok, "PeerRefused")]);
+    assert_eq!(reasons(&judged(&here(), &[copy], None)), [(Health::Ok, Reason::PeerRefused)]);
 }
 
 /// Each of two machines that were started without the other has a cluster, with a quorum of one.
@@ -123,12 +124,12 @@ fn a_cluster_of_one_that_calls_others_may_be_the_wrong_one() {
     let alone = Here { members: 1, ..here() };
     let other = |by_us| Refusal { code: Failure::CLUSTER, ..refusal(by_us) };
     let all = judged(&alone, &[other(false), other(true)], None);
-    assert_eq!(reasons(&all), [(DEGRADED, "RefusedByPeer")]);
+    assert_eq!(reasons(&all), [(DEGRADED, Reason::RefusedByPeer)]);
     assert!(all[0].hint.contains("KUBE_PEERS"), "{}", all[0].hint);
-    assert_eq!(reasons(&judged(&alone, &[other(true)], None)), [(DEGRADED, "PeerRefused")]);
+    assert_eq!(reasons(&judged(&alone, &[other(true)], None)), [(DEGRADED, Reason::PeerRefused)]);
     // Who only comes by is a stranger to it as well.
     let key = Refusal { code: Failure::WRONG_KEY, ..refusal(true) };
-    assert_eq!(reasons(&judged(&alone, &[key], None)), [(Health::Ok, "PeerRefused")]);
+    assert_eq!(reasons(&judged(&alone, &[key], None)), [(Health::Ok, Reason::PeerRefused)]);
 }
 
 #[test]
@@ -143,7 +144,10 @@ fn who_is_outside_is_told_what_to_correct() {
     };
     let refused = [from(7, true), from(7, false), from(8, false)];
     let all = judged(&new(), &refused, Some("no peer answers"));
-    assert_eq!(reasons(&all), [(Health::Broken, "RefusedByPeer"), (Health::Broken, "NotJoined")]);
+    assert_eq!(
+        reasons(&all),
+        [(Health::Broken, Reason::RefusedByPeer), (Health::Broken, Reason::NotJoined)]
+    );
     assert_eq!(
         all[0].message,
         "192.0.2.7, 192.0.2.8 refused this node: the cluster key differs; the fingerprint of this \
@@ -168,11 +172,11 @@ fn who_is_outside_is_told_what_to_correct() {
 fn without_a_quorum_nobody_knows_who_is_right() {
     let why = Some("no voter is reachable");
     let all = judged(&here(), &[refusal(false), refusal(true)], why);
-    assert_eq!(reasons(&all), [(DEGRADED, "RefusedByPeer"), (DEGRADED, "NoQuorum")]);
+    assert_eq!(reasons(&all), [(DEGRADED, Reason::RefusedByPeer), (DEGRADED, Reason::NoQuorum)]);
     // A recovery beside living voters would make a second history.
     assert!(!all[1].hint.contains("recover"), "{}", all[1].hint);
     let all = judged(&here(), &[refusal(true)], why);
-    assert_eq!(reasons(&all), [(DEGRADED, "PeerRefused"), (DEGRADED, "NoQuorum")]);
+    assert_eq!(reasons(&all), [(DEGRADED, Reason::PeerRefused), (DEGRADED, Reason::NoQuorum)]);
 }
 
 #[test]
@@ -185,8 +189,8 @@ fn the_way_to_a_quorum_depends_on_who_is_there() {
     assert!(!alone.contains("agent recover"), "it may be this one that is cut off: {alone}");
     let voters = vec![VoterStatus { seat: "n1".into(), name: None, alive: true }];
     let unled = ConsensusStatus { voters, ..quorum(why) };
-    let (stand, ipam) = (LeaseStats::default(), IpamStatus::default());
-    let unled = judge(vec![], &here(), &[], &unled, &stand, &ipam);
+    let (stats, ipam) = (LeaseStats::default(), IpamStatus::default());
+    let unled = judge(vec![], &here(), &[], &unled, &stats, &ipam);
     assert!(unled[0].hint.ends_with("see the message"), "nobody is missing: {}", unled[0].hint);
 }
 
@@ -196,7 +200,7 @@ fn a_node_that_does_not_join_is_told_how_far_it_has_come() {
     let told = |here: &Here<'_>, consensus: &ConsensusStatus| {
         let mut all =
             judge(vec![], here, &[], consensus, &LeaseStats::default(), &IpamStatus::default());
-        assert_eq!(reasons(&all), [(Health::Broken, "NotJoined")]);
+        assert_eq!(reasons(&all), [(Health::Broken, Reason::NotJoined)]);
         all.remove(0)
     };
     let waits = quorum(Some("waiting for the founding members"));
@@ -213,18 +217,18 @@ fn a_node_that_does_not_join_is_told_how_far_it_has_come() {
 
 #[test]
 fn causes_come_before_what_comes_of_them() {
-    let found = |reason: &str| Condition::new(DEGRADED, reason, String::new(), "");
+    let found = |reason: Reason| Condition::new(DEGRADED, reason, String::new(), "");
     let mixed = [
-        "PolicyNotKept",
-        "DataPath",
-        "KernelRefused",
-        "NoUnderlay",
-        "PeerDead",
-        "StoreFailed",
-        "StateDirUnwritable",
-        "StateDirUnwritable",
+        Reason::PolicyNotKept,
+        Reason::DataPath,
+        Reason::KernelRefused,
+        Reason::NoUnderlay,
+        Reason::PeerDead,
+        Reason::StoreFailed,
+        Reason::StateDirUnwritable,
+        Reason::StateDirUnwritable,
     ];
-    let stand = LeaseStats {
+    let stats = LeaseStats {
         waiting: vec!["a/eth0".into()],
         blocked: Some("no quorum".into()),
         ..LeaseStats::default()
@@ -234,35 +238,35 @@ fn causes_come_before_what_comes_of_them() {
         &here(),
         &[refusal(false)],
         &quorum(Some("no voter is reachable")),
-        &stand,
+        &stats,
         &IpamStatus::default(),
     );
-    let order: Vec<&str> = all.iter().map(|c| c.reason.as_str()).collect();
+    let order: Vec<Reason> = all.into_iter().map(|c| c.reason).collect();
     assert_eq!(
         order,
         [
-            "NoUnderlay",
-            "StateDirUnwritable",
-            "StoreFailed",
-            "RefusedByPeer",
-            "KernelRefused",
-            "DataPath",
-            "NoQuorum",
-            "PeerDead",
-            "AddressWanted",
-            "PolicyNotKept",
+            Reason::NoUnderlay,
+            Reason::StateDirUnwritable,
+            Reason::StoreFailed,
+            Reason::RefusedByPeer,
+            Reason::KernelRefused,
+            Reason::DataPath,
+            Reason::NoQuorum,
+            Reason::PeerDead,
+            Reason::AddressWanted,
+            Reason::PolicyNotKept,
         ]
     );
 }
 
 #[test]
 fn what_keeps_a_node_outside_comes_before_that_it_is_outside() {
-    let found = |health, reason: &str| Condition::new(health, reason, String::new(), "");
-    let own = found(Health::Broken, "NoOwnAddress");
-    let all = [own, found(DEGRADED, "RouteOverlap"), found(DEGRADED, "Exhausted")];
-    let all = with_stand(all.to_vec(), &LeaseStats::default());
-    let order: Vec<&str> = all.iter().map(|c| c.reason.as_str()).collect();
-    assert_eq!(order, ["Exhausted", "NoOwnAddress", "RouteOverlap"]);
+    let found = |health, reason: Reason| Condition::new(health, reason, String::new(), "");
+    let own = found(Health::Broken, Reason::NoOwnAddress);
+    let all = [own, found(DEGRADED, Reason::RouteOverlap), found(DEGRADED, Reason::Exhausted)];
+    let all = with_stats(all.to_vec(), &LeaseStats::default());
+    let order: Vec<Reason> = all.into_iter().map(|c| c.reason).collect();
+    assert_eq!(order, [Reason::Exhausted, Reason::NoOwnAddress, Reason::RouteOverlap]);
 }
 
 #[test]
@@ -304,6 +308,7 @@ fn many_dead_peers_are_one_condition() {
     let five = dead(5, false, true, &[]).unwrap();
     assert_eq!(five.message, "nodes n1, n2, n3, n4, n5 do not answer; they own 15 blocks");
     assert!(five.hint.contains("`agent rmpeer NAME`") && five.about.len() == 5, "{five:?}");
+    assert_eq!(removal("n1", true), "`kubectl delete node n1`");
     let all = dead(7, true, true, &[]).unwrap();
     assert!(all.message.contains("n5 and 2 more do not answer"), "{}", all.message);
     assert!(all.hint.starts_with("no other node answers") && !all.hint.contains("rmpeer"));
@@ -353,22 +358,25 @@ fn only_members_can_be_missed() {
 #[test]
 fn leases_that_cannot_be_written_are_the_worst() {
     let full = LeaseStats { unwritten: Some("no space".into()), ..LeaseStats::default() };
-    let run_dir = |health, reason: &str| vec![Condition::new(health, reason, "little room", "")];
-    let all = with_stand(run_dir(DEGRADED, "RunDirUnwritable"), &full);
-    assert_eq!(reasons(&all), [(Health::Broken, "RunDirUnwritable")]);
+    let run_dir = |health, reason: Reason| vec![Condition::new(health, reason, "little room", "")];
+    let all = with_stats(run_dir(DEGRADED, Reason::RunDirUnwritable), &full);
+    assert_eq!(reasons(&all), [(Health::Broken, Reason::RunDirUnwritable)]);
     assert!(all[0].message.contains("no space"));
-    let all = with_stand(run_dir(Health::Broken, "RunDirRemoved"), &full);
-    assert_eq!(reasons(&all), [(Health::Broken, "RunDirRemoved")]);
-    let all = with_stand(run_dir(DEGRADED, "RunDirUnwritable"), &LeaseStats::default());
-    assert_eq!(reasons(&all), [(DEGRADED, "RunDirUnwritable")]);
+    let all = with_stats(run_dir(Health::Broken, Reason::RunDirRemoved), &full);
+    assert_eq!(reasons(&all), [(Health::Broken, Reason::RunDirRemoved)]);
+    let all = with_stats(run_dir(DEGRADED, Reason::RunDirUnwritable), &LeaseStats::default());
+    assert_eq!(reasons(&all), [(DEGRADED, Reason::RunDirUnwritable)]);
 }
 
 #[test]
 fn a_node_that_leaves_says_so_whatever_else_is_broken() {
-    let other = vec![Condition::new(Health::Broken, "CniNotFirst", String::new(), "")];
+    let other = vec![Condition::new(Health::Broken, Reason::CniNotFirst, String::new(), "")];
     let leaving = LeaseStats { leaving: Leaving::Unsettled, ..LeaseStats::default() };
-    let all = with_stand(other, &leaving);
-    assert_eq!(reasons(&all), [(Health::Broken, "CniNotFirst"), (Health::Broken, "Leaving")]);
+    let all = with_stats(other, &leaving);
+    assert_eq!(
+        reasons(&all),
+        [(Health::Broken, Reason::CniNotFirst), (Health::Broken, Reason::Leaving)]
+    );
     assert!(all[1].message.contains("DELETE /peer"), "{}", all[1].message);
 }
 
@@ -376,21 +384,21 @@ fn a_node_that_leaves_says_so_whatever_else_is_broken() {
 fn unmet_requests_are_reported() {
     let used_up =
         LeaseStats { exhausted: Some("no address is left".into()), ..LeaseStats::default() };
-    let all = with_stand(vec![], &used_up);
-    assert_eq!(reasons(&all), [(DEGRADED, "Exhausted")]);
+    let all = with_stats(vec![], &used_up);
+    assert_eq!(reasons(&all), [(DEGRADED, Reason::Exhausted)]);
     assert!(all[0].hint.contains("`agent grow RANGE`"), "{}", all[0].hint);
     // A pod needs an address of each family.
     let one_family = LeaseStats { free6: 1 << 20, ..used_up };
-    assert_eq!(reasons(&with_stand(vec![], &one_family)), [(DEGRADED, "Exhausted")]);
+    assert_eq!(reasons(&with_stats(vec![], &one_family)), [(DEGRADED, Reason::Exhausted)]);
     let waits = LeaseStats {
         waiting: vec!["a/eth0".into()],
         blocked: Some("no quorum".into()),
         ..LeaseStats::default()
     };
-    let all = with_stand(vec![], &waits);
-    assert_eq!(reasons(&all), [(DEGRADED, "AddressWanted")]);
+    let all = with_stats(vec![], &waits);
+    assert_eq!(reasons(&all), [(DEGRADED, Reason::AddressWanted)]);
     assert!(all[0].message.contains("no quorum"));
-    assert_eq!(with_stand(vec![], &LeaseStats { blocked: None, ..waits }), []);
+    assert_eq!(with_stats(vec![], &LeaseStats { blocked: None, ..waits }), []);
 }
 
 #[test]
@@ -412,7 +420,7 @@ fn a_range_that_is_nearly_used_up_is_told_before_a_pod_waits() {
     // 95 % of 254 are 241.3.
     assert_eq!(told(254, 141, None, true), None);
     let found = told(254, 142, None, true).unwrap();
-    assert_eq!((found.health, found.reason.as_str()), (DEGRADED, "AddressesLow"));
+    assert_eq!((found.health, &found.reason), (DEGRADED, &Reason::AddressesLow));
     assert_eq!(found.message, "12 addresses are left for new pods, of 254 in the whole cluster");
     assert!(found.hint.contains("`agent grow RANGE`") && !found.hint.contains("rmpeer"));
     assert!(told(254, 142, None, false).unwrap().hint.ends_with("`agent rmpeer n2`"));
@@ -427,6 +435,6 @@ fn a_range_that_is_nearly_used_up_is_told_before_a_pod_waits() {
 fn a_mesh_without_a_key_is_no_secret() {
     assert_eq!(open_mesh(true, 7001), None);
     let found = open_mesh(false, 7001).unwrap();
-    assert_eq!((found.health, found.reason.as_str()), (DEGRADED, "OpenMesh"));
+    assert_eq!((found.health, &found.reason), (DEGRADED, &Reason::OpenMesh));
     assert!(found.message.contains("UDP 7001") && found.hint.contains("`openssl rand -hex 32`"));
 }

@@ -6,22 +6,24 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use weft_proto::api::{
-    AttachRequest, Attachment, ClusterStatus, GcReply, GcRequest, LeaseInfo, PortMapping,
-    Readiness, Status,
+    AttachRequest, Attachment, ClusterStatus, GcReply, GcRequest, LeaseInfo, NodeTakeover,
+    PortMapping, Readiness, Status,
 };
 use weft_proto::attachment::AttachmentKey;
-use weft_proto::names;
+use weft_proto::settings::Takeover;
+use weft_proto::{Family, names};
 
 use super::{App, MEETING};
-use crate::api::backend::{Backend, PolicyQuestion};
+use crate::api::backend::Backend;
+use crate::nodes::cluster_status::cluster_status;
 use crate::pods::sweep;
+use crate::takeover::steering;
 use futures_util::future::BoxFuture;
 use weft_cluster::consensus::RecoverError;
-use weft_cluster::leases::BackendError;
-use weft_cluster::leases::{IpamService, LeaseFacts, http_key};
+use weft_cluster::leases::{BackendError, IpamService, LeaseFacts, http_key};
 use weft_config::Config;
 use weft_dataplane::desired::source;
-use weft_policy::explain::Explanation;
+use weft_policy::explain::{Explanation, Question};
 
 /// Frees the addresses that a request took, unless it comes to an answer. Those that the attachment
 /// had before stay: they may be in use.
@@ -48,8 +50,8 @@ impl Drop for Undo<'_> {
 /// Why a node does not give back those of its `own` addresses that are to be `gone`: without one of
 /// each family it is cut off from pods elsewhere, until it has taken another.
 fn needed(own: &[IpAddr], gone: impl Fn(IpAddr) -> bool) -> Option<String> {
-    let stays = |ipv6| own.iter().any(|other| other.is_ipv6() == ipv6 && !gone(*other));
-    let last = own.iter().find(|address| gone(**address) && !stays(address.is_ipv6()))?;
+    let stays = |family| own.iter().any(|other| Family::of(*other) == family && !gone(*other));
+    let last = own.iter().find(|address| gone(**address) && !stays(Family::of(**address)))?;
     Some(format!(
         "{last} is this node's own address, and it keeps one: DELETE /ip/{}/ADDRESS gives one back if \
          there is another, which POST /expose/ADDRESS/LENGTH adds",
@@ -67,7 +69,7 @@ fn has_interface(key: &AttachmentKey) -> bool {
 fn sources(own: &[IpAddr], ranges: &[IpNet]) -> Vec<IpAddr> {
     let inside = |own: &IpAddr| ranges.iter().any(|range| range.contains(own));
     let own = || own.iter().copied().filter(inside);
-    [false, true].into_iter().filter_map(|ipv6| source(own(), ipv6)).collect()
+    Family::ALL.into_iter().filter_map(|family| source(own(), family)).collect()
 }
 
 /// Why a pod cannot have one of these host ports: what is for this agent would go to the pod, and
@@ -105,16 +107,15 @@ impl App {
         }
     }
 
-    /// Families of the cluster's ranges, each once; true for IPv6.
-    pub(crate) fn families(&self) -> Vec<bool> {
+    /// Families of the cluster's ranges, each once.
+    pub(crate) fn families(&self) -> Vec<Family> {
         let ledger = self.consensus.ledger();
-        let v6 = |r: &IpNet| matches!(r, IpNet::V6(_));
-        let mut families: Vec<bool> = ledger.ranges().iter().map(v6).collect();
+        let mut families: Vec<_> = ledger.ranges().iter().map(Family::of_net).collect();
         families.sort_unstable();
         families.dedup();
         if families.is_empty() {
             // Not founded yet: wait for what this node was configured with.
-            families = self.config.ranges.iter().map(v6).collect();
+            families = self.config.ranges.iter().map(Family::of_net).collect();
         }
         families
     }
@@ -146,9 +147,9 @@ impl App {
         let mut undo = Undo { app: self, key: key.clone(), taken: Vec::new() };
         let mut addresses = Vec::new();
         let mut existing = true;
-        for ipv6 in self.families() {
+        for family in self.families() {
             let left = deadline.saturating_duration_since(tokio::time::Instant::now());
-            let (address, had) = self.ipam.allocate(key, ipv6, None, &facts, left).await?;
+            let (address, had) = self.ipam.allocate(key, family, None, &facts, left).await?;
             if !had {
                 undo.taken.push(address);
                 existing = false;
@@ -246,7 +247,22 @@ impl Backend for App {
     }
 
     fn cluster(&self) -> BoxFuture<'_, ClusterStatus> {
-        Box::pin(self.cluster_status())
+        Box::pin(cluster_status(self))
+    }
+
+    fn takeover(
+        &self,
+        node: Option<String>,
+    ) -> BoxFuture<'_, Result<Vec<NodeTakeover>, BackendError>> {
+        Box::pin(async move { steering::look(self, node.as_deref()).await })
+    }
+
+    fn steer_takeover(
+        &self,
+        node: String,
+        wish: Takeover,
+    ) -> BoxFuture<'_, Result<NodeTakeover, BackendError>> {
+        Box::pin(async move { steering::steer(self, &node, wish).await })
     }
 
     fn readiness(&self) -> Readiness {
@@ -258,10 +274,7 @@ impl Backend for App {
         self.config.report(key.and_then(|key| self.health.findings.fingerprint(&key)))
     }
 
-    fn explain(
-        &self,
-        question: PolicyQuestion,
-    ) -> BoxFuture<'_, Result<Explanation, BackendError>> {
+    fn explain(&self, question: Question) -> BoxFuture<'_, Result<Explanation, BackendError>> {
         Box::pin(self.explain_policy(question))
     }
 
@@ -346,15 +359,16 @@ impl Backend for App {
             // Two requests for nobody in particular have nothing to do with each other.
             let key = (id != "_").then(|| http_key(&id));
             let _busy = key.map(|key| IpamService::begin(&self.ipam, &key)).transpose()?;
-            let ipv6 = subnet.or(self.default_subnet()).is_some_and(|net| net.addr().is_ipv6());
+            let family =
+                subnet.or(self.default_subnet()).map_or(Family::V4, |net| Family::of_net(&net));
             // Of a pod's container, whose address has the key of its interface, as of any other id.
             let has = self.lookup(&id, subnet);
-            if let Some(address) = has.into_iter().find(|net| net.addr().is_ipv6() == ipv6) {
+            if let Some(address) = has.into_iter().find(|net| Family::of_net(net) == family) {
                 return Ok(address);
             }
             let address = match subnet {
                 Some(subnet) => self.allocate_in(&id, subnet, patience).await?,
-                None => self.allocate_any(&id, ipv6, None, patience).await?,
+                None => self.allocate_any(&id, family, None, patience).await?,
             };
             Ok(self.with_len(address, subnet))
         })

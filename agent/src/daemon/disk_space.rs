@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::sys::statvfs::{FsFlags, statvfs};
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Health, Reason};
 
 use super::App;
 use weft_host::machine;
@@ -83,7 +83,7 @@ pub(crate) fn run_dir(dir: &Path) -> Option<Condition> {
     let (why, remedy) = trouble(dir, &error, Room::of(dir));
     Some(Condition::new(
         Health::Degraded,
-        "RunDirUnwritable",
+        Reason::RunDirUnwritable,
         format!("RUN_DIR takes hardly anything more, and soon no pod can start or end: {why}"),
         remedy,
     ))
@@ -120,7 +120,7 @@ impl State {
 pub(crate) fn state_dir_unwritable(why: &str, remedy: &str) -> Condition {
     Condition::new(
         Health::Degraded,
-        "StateDirUnwritable",
+        Reason::StateDirUnwritable,
         format!("STATE_DIR takes no files, and without them the agent cannot start again: {why}"),
         format!("{remedy}. Do not restart the agent before: it would not come up"),
     )
@@ -136,7 +136,7 @@ pub(crate) async fn watch(app: &App) {
             state
         });
         state = looked.await.unwrap_or_default();
-        app.condition("StateDirUnwritable", state.condition());
+        app.condition(Reason::StateDirUnwritable, state.condition());
         tokio::time::sleep(LOOK).await;
     }
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::names::SOCKET_FILE;
 
 use super::App;
@@ -82,11 +82,11 @@ pub(crate) async fn port_later(app: Arc<App>, options: api::ApiOptions) {
     let listener = loop {
         match TcpListener::bind(address).await {
             Ok(listener) => break listener,
-            Err(error) => app.condition("ApiPortTaken", Some(taken(address, &error))),
+            Err(error) => app.condition(Reason::ApiPortTaken, Some(taken(address, &error))),
         }
         tokio::time::sleep(AGAIN).await;
     };
-    app.condition("ApiPortTaken", None);
+    app.condition(Reason::ApiPortTaken, None);
     let backend = Arc::clone(&app) as Arc<dyn api::backend::Backend>;
     api::serve(Some(listener), None, backend, options, std::future::pending()).await;
 }
@@ -116,16 +116,18 @@ fn covers(status: SocketAddr, metrics: SocketAddr) -> bool {
 }
 
 /// The port, as soon as it can be had. Each has a condition of its own, under its variable.
-async fn port_for(app: &App, address: SocketAddr, variable: &str) -> TcpListener {
+async fn port_for(app: &App, address: SocketAddr, variable: &'static str) -> TcpListener {
     loop {
         match listen_beside(address) {
             Ok(listener) => {
-                app.condition(variable, None);
+                app.condition_of(variable, Reason::PortTaken, None);
                 return listener;
             }
             Err(error) => {
                 let message = format!("cannot listen on {address}, {variable}: {error}");
-                app.condition(variable, Some(port_taken(message)));
+                let old = app.before.as_ref().is_some_and(|old| old.may_have(address.port()));
+                let condition = if old { port_of_old(message) } else { port_taken(message) };
+                app.condition_of(variable, Reason::PortTaken, Some(condition));
             }
         }
         tokio::time::sleep(AGAIN).await;
@@ -135,10 +137,20 @@ async fn port_for(app: &App, address: SocketAddr, variable: &str) -> TcpListener
 fn port_taken(message: String) -> Condition {
     Condition::new(
         Health::Degraded,
-        "PortTaken",
+        Reason::PortTaken,
         message,
         "find who has the port with `ss -tanp`, or set another one; pods are not affected, and \
          the agent takes it as soon as it is free",
+    )
+}
+
+/// As long as a network is there that weft has taken over.
+fn port_of_old(message: String) -> Condition {
+    Condition::new(
+        Health::Ok,
+        Reason::PortTaken,
+        message,
+        "leave it: the network before has the port, and the agent takes it when that is removed",
     )
 }
 
@@ -179,7 +191,7 @@ async fn removed(path: &Path) {
 fn taken(address: SocketAddr, error: &io::Error) -> Condition {
     Condition::new(
         Health::Degraded,
-        "ApiPortTaken",
+        Reason::ApiPortTaken,
         format!("another process has {address}, HTTP_ADDR of this agent: {error}"),
         "find that process with `ss -tanp`, and end it: pods start and end meanwhile, but the \
          kubelet's probes fail, and it restarts the agent until the port is free",

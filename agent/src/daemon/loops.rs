@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use weft_ipam::ledger::Ledger;
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::cni::{ConflistOptions, conflist};
 
 use super::start::ignored;
@@ -22,9 +22,7 @@ use crate::nodes::peers::{PeerBook, departed};
 use crate::pods::cni;
 use crate::takeover::{makes_pods, set_aside};
 use weft_cluster::leases::next_change;
-use weft_host::lock;
-use weft_host::machine;
-use weft_host::rate_limit;
+use weft_host::{lock, machine, rate_limit};
 use weft_mesh::net::{MeshView, PeerNet};
 
 /// Pause between two looks at the members: in a large cluster some record changes all the time,
@@ -129,7 +127,7 @@ impl<'a> Follower<'a> {
             // A node that is no member yet is refused for its ranges, and says so anyway.
             let member = ledger.member(app.me);
             let ignored = member.and_then(|_| ignored(&app.config.ranges, ledger));
-            app.condition("RangeIgnored", ignored);
+            app.condition(Reason::RangeIgnored, ignored);
         }
         app.mesh.set_quarantine(Duration::from_millis(ledger.quarantine_ms()));
         self.ledger = Some(Arc::clone(ledger));
@@ -212,7 +210,7 @@ async fn store(app: &App, book: &PeerBook) -> bool {
         let remedy = format!("free space there, or make it writable; see `df -h {dir}`");
         state_dir_unwritable(&format!("{dir}: {e}"), &remedy)
     });
-    app.condition(crate::nodes::peers::FILE, trouble);
+    app.condition_of(crate::nodes::peers::FILE, Reason::StateDirUnwritable, trouble);
     stored.is_ok()
 }
 
@@ -227,8 +225,8 @@ pub(crate) async fn tell(app: Arc<App>) {
 /// Plugin at once, configuration once ADD can be served.
 pub(crate) async fn install(app: Arc<App>) {
     let failed = |message: String, hint: String| {
-        let condition = Condition::new(Health::Broken, "CniInstall", message, hint);
-        app.condition("CniInstall", Some(condition));
+        let condition = Condition::new(Health::Broken, Reason::CniInstall, message, hint);
+        app.condition(Reason::CniInstall, Some(condition));
     };
     let options = ConflistOptions {
         agent_addr: app.config.http_addr.to_string(),
@@ -247,9 +245,9 @@ pub(crate) async fn install(app: Arc<App>) {
             };
             match machine::blocking(install).await {
                 Ok(Ok(found)) => {
-                    app.condition("CniInstall", None);
-                    app.condition("CniNotFirst", found.ahead.as_deref().map(not_first));
-                    app.condition("CniDamaged", found.damage());
+                    app.condition(Reason::CniInstall, None);
+                    app.condition(Reason::CniNotFirst, found.ahead.as_deref().map(not_first));
+                    app.condition(Reason::CniDamaged, found.damage());
                     // Somebody may delete them; look again at leisure.
                     if found.ahead.is_none() {
                         tokio::time::sleep(Duration::from_secs(30)).await;
@@ -269,7 +267,7 @@ fn not_first(path: &Path) -> Condition {
     let path = path.display();
     Condition::new(
         Health::Broken,
-        "CniNotFirst",
+        Reason::CniNotFirst,
         format!(
             "{path} comes before {} by name, and runtimes take the first: new pods get that network",
             cni::CONFLIST
@@ -300,14 +298,14 @@ pub(crate) fn serve_http(
     };
     let (port, socket) = local;
     if port.is_none() {
-        tasks.spawn(listeners::port_later(Arc::clone(app), options.clone()));
+        machine::spawn_in(tasks, listeners::port_later(Arc::clone(app), options.clone()));
     }
     if socket.is_some() {
-        tasks.spawn(listeners::socket_again(Arc::clone(app), options.clone()));
+        machine::spawn_in(tasks, listeners::socket_again(Arc::clone(app), options.clone()));
     }
     let forever = std::future::pending();
-    tasks.spawn(api::serve(port, socket, backend, options, forever));
-    tasks.spawn(listeners::for_readers(Arc::clone(app), limits, stats));
+    machine::spawn_in(tasks, api::serve(port, socket, backend, options, forever));
+    machine::spawn_in(tasks, listeners::for_readers(Arc::clone(app), limits, stats));
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ pub mod range;
 pub mod restart;
 pub(crate) mod slow_disk;
 pub mod start;
+pub(crate) mod starting_backend;
 mod state_format;
 mod state_owner;
 pub mod status;
@@ -29,7 +30,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use weft_ipam::ledger::Ledger;
-use weft_proto::api::Condition;
+use weft_proto::api::{Condition, Reason};
 use weft_proto::id::{NodeId, RequestId};
 use weft_proto::ledger::{Op, Outcome};
 
@@ -60,8 +61,9 @@ pub const MEETING: Duration = Duration::from_secs(15);
 
 /// What the conditions come from.
 pub(crate) struct NodeHealth {
-    /// Conditions found by the daemon's own loops, by who looks for them: see [`App::condition`].
-    pub(crate) conditions: Mutex<BTreeMap<String, Condition>>,
+    /// Conditions found by the daemon's own loops, by what they look for: see [`App::condition`] and
+    /// [`App::condition_of`].
+    pub(crate) conditions: Mutex<BTreeMap<(Reason, &'static str), Condition>>,
     /// What the log has said of them.
     pub(crate) said: Mutex<LogDedup>,
     /// Since when conditions hold.
@@ -190,23 +192,33 @@ impl App {
         self.life.renewal.send_replace(Some(why));
     }
 
-    /// What one of the daemon's loops has found, or that it is over. `finder` is mostly the reason;
-    /// where several look for the same, each has a word of its own.
-    pub(crate) fn condition(&self, finder: &str, condition: Option<Condition>) {
+    /// What one of the daemon's loops has found when it looked for this, or that it is over.
+    pub(crate) fn condition(&self, sought: Reason, condition: Option<Condition>) {
+        self.condition_of("", sought, condition);
+    }
+
+    /// As [`Self::condition`], where several look for the same: each has a word of its own.
+    pub(crate) fn condition_of(
+        &self,
+        finder: &'static str,
+        sought: Reason,
+        condition: Option<Condition>,
+    ) {
         let mut all = lock(&self.health.conditions);
+        let matter = if finder.is_empty() { sought.as_str() } else { finder };
         match condition {
             Some(condition) => {
                 let text = format!("{}; {}", condition.message, condition.hint);
                 let mut said = lock(&self.health.said);
-                if said.is_news(finder, &text, Instant::now()) {
-                    tracing::warn!(reason = condition.reason, "{text}");
+                if said.is_news(matter, &text, Instant::now()) {
+                    tracing::warn!(reason = condition.reason.as_str(), "{text}");
                 }
-                all.insert(finder.to_owned(), condition);
+                all.insert((sought, finder), condition);
             }
             None => {
-                let over = all.remove(finder);
-                if let Some(over) = over.filter(|_| lock(&self.health.said).over(finder)) {
-                    tracing::info!(reason = over.reason, "resolved");
+                let over = all.remove(&(sought.clone(), finder));
+                if let Some(over) = over.filter(|_| lock(&self.health.said).over(matter)) {
+                    tracing::info!(reason = over.reason.as_str(), "resolved");
                 }
             }
         }

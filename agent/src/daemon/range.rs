@@ -8,16 +8,22 @@ use super::start::was_at_work;
 use crate::pods::foreign_addresses;
 use crate::takeover;
 use weft_config::Config;
+use weft_dataplane::takeover::Predecessor;
 
 /// Where pods are to be there may be nothing else, nor anybody whom this node needs. A node that
 /// was at work goes on all the same: its cluster has no other range, and the data plane names what
 /// is in the way.
 pub(crate) fn check_overlaps(config: &Config) -> Result<()> {
     let before = takeover::begin(config)?.map(|record| record.predecessor());
+    check_beside(config, before.as_ref())
+}
+
+/// The same beside a network whose pods weft takes over.
+pub(crate) fn check_beside(config: &Config, before: Option<&Predecessor>) -> Result<()> {
     if was_at_work(config) {
         return Ok(());
     }
-    let mut found = weft_dataplane::overlaps(&config.ranges, before.as_ref())?;
+    let mut found = weft_dataplane::overlaps(&config.ranges, before)?;
     found.extend(foreign_addresses::inside(foreign_addresses::configured(config), &config.ranges));
     refuse_overlaps(config, &found, "")
 }

@@ -12,10 +12,11 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use tokio::sync::watch;
 use tokio::task::JoinSet;
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Health, Reason};
 
 use super::App;
 use weft_host::aligned_timer;
@@ -28,6 +29,8 @@ const READ: Duration = Duration::from_secs(10);
 const AWAY: Duration = Duration::from_secs(60);
 /// The shortest life of an agent, in case its store fails again at once.
 pub const LIFE: Duration = Duration::from_secs(5);
+/// For answers that are under way.
+const LAST_WORDS: Duration = Duration::from_millis(300);
 /// Bytes that STATE_DIR has to take before the store is opened again: a little free space would be
 /// used up in a moment.
 const ROOM: usize = 512 * 1024;
@@ -68,13 +71,18 @@ async fn known_again(app: &App) {
 }
 
 async fn asked(app: &App) {
-    let mut renewal = app.life.renewal.subscribe();
+    wanted(&app.life.renewal, app.life.started).await;
+}
+
+/// Completes when somebody has said why, and had time to answer who has asked for it.
+pub(crate) async fn wanted(renewal: &watch::Sender<Option<String>>, started: Instant) {
+    let mut renewal = renewal.subscribe();
     let why = match renewal.wait_for(Option::is_some).await {
         Ok(why) => why.clone().unwrap_or_default(),
         Err(_) => return std::future::pending().await,
     };
     tracing::info!("the agent starts anew: {why}");
-    tokio::time::sleep(LIFE.saturating_sub(app.life.started.elapsed())).await;
+    tokio::time::sleep(LIFE.saturating_sub(started.elapsed()).max(LAST_WORDS)).await;
 }
 
 async fn store_failed(app: &App) {
@@ -85,10 +93,10 @@ async fn store_failed(app: &App) {
         if !told {
             told = true;
             app.condition(
-                "StoreFailed",
+                Reason::StoreFailed,
                 Some(Condition::new(
                     Health::Degraded,
-                    "StoreFailed",
+                    Reason::StoreFailed,
                     why,
                     "pods start from blocks already owned; free space on, or repair, \
                      STATE_DIR: the agent then starts again by itself; do not restart it before",

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Health, Reason};
 
 use super::App;
 use weft_host::aligned_timer;
@@ -38,7 +38,7 @@ pub(crate) async fn watch(app: Arc<App>) {
             let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
             condition(takes, &app.config.state_dir, device(&mounts, &app.config.state_dir))
         });
-        app.condition("SlowDisk", told);
+        app.condition(Reason::SlowDisk, told);
     }
 }
 
@@ -57,7 +57,7 @@ fn condition(takes: Duration, state_dir: &Path, disk: Option<&str>) -> Condition
     let disk = disk.map_or_else(String::new, |disk| format!(" on {disk}"));
     Condition::new(
         Health::Degraded,
-        "SlowDisk",
+        Reason::SlowDisk,
         format!(
             "it takes {:.1} s to write a change of the ledger to STATE_DIR ({}{disk}): new blocks of \
              addresses, and all else that the voters decide, wait for that",

@@ -7,7 +7,7 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -16,7 +16,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::geteuid;
 use tokio::task::JoinSet;
 use weft_ipam::Ledger;
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::id::NodeId;
 use weft_proto::ledger::list;
 use weft_proto::names;
@@ -27,13 +27,14 @@ use crate::api;
 use crate::conditions::condition_log;
 use crate::daemon::{archived_state, restart, state_format, state_owner};
 use crate::kubernetes::{self, Boot};
+use crate::nodes::ask::Asked;
 use crate::nodes::peers::PeerBook;
 use crate::nodes::{
     cluster_status, duplicate_identity, founding, overlay, own_address, probing, remove,
     tunnel_checks, underlay, wireguard,
 };
 use crate::pods::{policy, policy_feed, remote_pod_lookup, sweep};
-use crate::takeover;
+use crate::takeover::{self, steering, waiting, wish};
 use weft_cluster::consensus::{self, Consensus, ConsensusConfig, ConsensusHandle, Founding};
 use weft_cluster::identity::{duplicate, seat, session};
 use weft_cluster::leases::journal::{Found, Journal};
@@ -42,8 +43,8 @@ use weft_cluster::leases::transfers::Donations;
 use weft_cluster::leases::{IpamService, Registry, Supplier};
 use weft_config::{Config, accepted};
 use weft_dataplane::{Dataplane, DataplaneConfig};
-use weft_host::files;
-use weft_host::panics;
+use weft_host::machine::spawn_in;
+use weft_host::{files, panics};
 use weft_kube::{Kube, cache};
 use weft_mesh::net::{PeerNet, Service};
 use weft_mesh::{Identity, Mesh, MeshConfig, MeshHandle};
@@ -116,7 +117,7 @@ pub(crate) fn ignored(configured: &[IpNet], ledger: &Ledger) -> Option<Condition
     let founding = ledger.former_ranges().first().map_or(ledger.ranges(), Vec::as_slice);
     Some(Condition::new(
         Health::Degraded,
-        "RangeIgnored",
+        Reason::RangeIgnored,
         format!(
             "IPALLOC_RANGE is {}, but this cluster was founded with {}; it counts only then",
             list(configured),
@@ -159,7 +160,9 @@ async fn serve(mut config: Config) -> Result<End> {
         check_kubernetes(&config)?;
     }
     open_state(&config)?;
-    if kube.is_none() {
+    wish::follow(&mut config);
+    let waits = waiting::reason(&config, kube.is_some());
+    if kube.is_none() && waits.is_none() {
         range::check_overlaps(&config)?;
         range::check_connections(&config)?;
     }
@@ -168,6 +171,11 @@ async fn serve(mut config: Config) -> Result<End> {
     let token = api::Token::load_or_create(&config.run_dir)?;
     let local = Listeners::open(&config).await?;
     let identity = seat::identity(&config.state_dir)?;
+    if let Some(reason) = waits {
+        let at = (&local, &token);
+        let goes_on = waiting::run(config, identity, kube, reason, at, stop.wait()).await?;
+        return Ok(if goes_on { End::Renewal } else { End::Asked });
+    }
     let me = identity.node();
     let boot = match kube {
         None => Boot::plain(&config),
@@ -216,18 +224,8 @@ async fn serve(mut config: Config) -> Result<End> {
             config.mesh_port,
         )
     });
-    let (consensus, service) =
-        Consensus::start(consensus_config(&config, me, session, founding), Arc::clone(&net))
-            .await?;
-    seat::take(&config.state_dir)?;
-    mesh.register(consensus::KINDS, &service);
-    wire_heads(&mesh, &consensus);
-    // After the cluster, which decides whether ranges matter.
+    let consensus = start_consensus(&config, &mesh, session, founding).await?;
     let ledger = consensus.ledger();
-    let founded = ledger.cluster().is_some();
-    let ranges = if founded { ledger.ranges().to_vec() } else { config.ranges.clone() };
-    mesh.set_ranges(ranges, ledger.former_ranges().to_vec());
-
     let (ipam, found) = open_leases(&config, me, &ledger).await?;
     let registry: Arc<dyn Registry> = Arc::new(LedgerRegistry(consensus.clone()));
     let promises = PendingTransfers::open(&config.state_dir.join("promises.json"))?;
@@ -264,16 +262,8 @@ async fn serve(mut config: Config) -> Result<End> {
         before,
         config,
     });
-    cluster_status::serve(&app);
-    let rest = Duration::from_millis(ledger.quarantine_ms());
-    let guard = duplicate::Guard {
-        node_name: app.config.node_name.clone(),
-        state_dir: app.config.state_dir.clone(),
-        mesh: Arc::new(mesh.clone()),
-        consensus,
-        ipam: Arc::clone(&ipam),
-        was_off: sweep::was_off(&app.config.run_dir, rest, found.intact),
-    };
+    answer_others(&mesh, Arc::downgrade(&app) as Weak<dyn Asked>);
+    let guard = identity_guard(&app.config, &mesh, consensus, Arc::clone(&ipam), &ledger, &found);
     guard.close(me);
     takeover::before_all(&app).await?;
     sweep::recover(&app, &found).await?;
@@ -286,10 +276,10 @@ async fn serve(mut config: Config) -> Result<End> {
 
     let mut tasks = JoinSet::new();
     match app.before.clone() {
-        None => drop(tasks.spawn(Supplier::new(ipam, registry, net).run())),
-        Some(before) => drop(tasks.spawn(takeover::follow(Arc::clone(&app), before))),
-    }
-    tasks.spawn(donations.run());
+        None => spawn_in(&mut tasks, Supplier::new(ipam, registry, net).run()),
+        Some(before) => spawn_in(&mut tasks, takeover::follow(Arc::clone(&app), before)),
+    };
+    spawn_in(&mut tasks, donations.run());
     spawn_tasks(&mut tasks, &app, guard, hold, &token);
     loops::serve_http(&mut tasks, &app, local.serve()?, token);
     tracing::info!(node = %me, http = %app.config.http_addr, "agent is up");
@@ -302,12 +292,60 @@ async fn serve(mut config: Config) -> Result<End> {
     };
     tracing::info!("stopping; the data plane stays as it is");
     tasks.abort_all();
-    shut_down(&app).await;
+    app.keep_policy();
+    shut_down(Some(&app.consensus), Some(&app.mesh)).await;
     match ended {
         Ok(end) => Ok(end),
         Err(Ok(())) => bail!("a task of the agent ended; the log above says which"),
         Err(Err(e)) => bail!("a task of the agent failed: {e}; please report this"),
     }
+}
+
+/// Tells other nodes from now on how this one is, and how far on the way from another network.
+pub(crate) fn answer_others(mesh: &MeshHandle, here: Weak<dyn Asked>) {
+    cluster_status::serve(mesh, Weak::clone(&here));
+    steering::serve(mesh, here);
+}
+
+/// For another machine that runs as this node.
+pub(crate) fn identity_guard(
+    config: &Config,
+    mesh: &MeshHandle,
+    consensus: ConsensusHandle,
+    ipam: Arc<IpamService>,
+    ledger: &Ledger,
+    found: &Found,
+) -> duplicate::Guard {
+    let rest = Duration::from_millis(ledger.quarantine_ms());
+    duplicate::Guard {
+        node_name: config.node_name.clone(),
+        state_dir: config.state_dir.clone(),
+        mesh: Arc::new(mesh.clone()),
+        consensus,
+        ipam,
+        was_off: sweep::was_off(&config.run_dir, rest, found.intact),
+    }
+}
+
+/// Takes this node's seat, and follows the ledger.
+pub(crate) async fn start_consensus(
+    config: &Config,
+    mesh: &MeshHandle,
+    session: u64,
+    founding: Founding,
+) -> Result<ConsensusHandle> {
+    let net: Arc<dyn PeerNet> = Arc::new(mesh.clone());
+    let (consensus, service) =
+        Consensus::start(consensus_config(config, mesh.me(), session, founding), net).await?;
+    seat::take(&config.state_dir)?;
+    mesh.register(consensus::KINDS, &service);
+    wire_heads(mesh, &consensus);
+    // After the cluster, which decides whether ranges matter.
+    let ledger = consensus.ledger();
+    let founded = ledger.cluster().is_some();
+    let ranges = if founded { ledger.ranges().to_vec() } else { config.ranges.clone() };
+    mesh.set_ranges(ranges, ledger.former_ranges().to_vec());
+    Ok(consensus)
 }
 
 /// Makes the two directories, and refuses a `STATE_DIR` that this node or this version must not
@@ -351,7 +389,7 @@ fn dataplane_config(
     }
 }
 
-fn mesh_config(
+pub(crate) fn mesh_config(
     config: &Config,
     boot: &Boot,
     identity: Identity,
@@ -401,7 +439,7 @@ fn consensus_config(
 
 /// The leases of an earlier life, as far as their journal tells them; [`sweep::recover`] adds what
 /// only the kernel knows.
-async fn open_leases(
+pub(crate) async fn open_leases(
     config: &Config,
     me: NodeId,
     ledger: &Ledger,
@@ -433,38 +471,42 @@ fn spawn_tasks(
     token: &api::Token,
 ) {
     let mesh = app.mesh.clone();
-    tasks.spawn(async move { mesh.ended().await });
-    tasks.spawn(loops::follow(Arc::clone(app)));
-    tasks.spawn(loops::tell(Arc::clone(app)));
-    tasks.spawn(duplicate_identity::watch(Arc::clone(app), guard));
-    tasks.spawn(own_address::hold(Arc::clone(app)));
-    tasks.spawn(key_file::follow(Arc::clone(app)));
-    tasks.spawn(underlay::watch(Arc::clone(app), hold));
-    tasks.spawn(sweep::run(Arc::clone(app), token.clone()));
-    tasks.spawn(wireguard::follow(Arc::clone(app)));
-    tasks.spawn(wireguard::exchange(Arc::clone(app)));
-    tasks.spawn(tunnel_checks::run(Arc::clone(app)));
-    tasks.spawn(probing::run(Arc::clone(app)));
-    tasks.spawn(loops::install(Arc::clone(app)));
-    tasks.spawn(kubernetes::rounds(Arc::clone(app)));
-    tasks.spawn(kubernetes::departures(Arc::clone(app)));
-    tasks.spawn(kubernetes::missing_agents(Arc::clone(app)));
-    tasks.spawn(kubernetes::tell(Arc::clone(app)));
-    tasks.spawn(overlay::follow(Arc::clone(app)));
-    tasks.spawn(status::watch_quorum(Arc::clone(app)));
-    tasks.spawn(condition_log::run(Arc::clone(app)));
-    tasks.spawn(slow_disk::watch(Arc::clone(app)));
-    tasks.spawn(remote_pod_lookup::ask(Arc::clone(app)));
-    tasks.spawn(policy_feed::run(Arc::clone(app)));
-    tasks.spawn(policy_feed::keep(Arc::clone(app)));
-    tasks.spawn(policy_feed::tell(Arc::clone(app)));
+    spawn_in(tasks, async move { mesh.ended().await });
+    spawn_in(tasks, loops::follow(Arc::clone(app)));
+    spawn_in(tasks, loops::tell(Arc::clone(app)));
+    spawn_in(tasks, duplicate_identity::watch(Arc::clone(app), guard));
+    spawn_in(tasks, own_address::hold(Arc::clone(app)));
+    spawn_in(tasks, key_file::follow(Arc::clone(app)));
+    spawn_in(tasks, underlay::watch(Arc::clone(app), hold));
+    spawn_in(tasks, sweep::run(Arc::clone(app), token.clone()));
+    spawn_in(tasks, wireguard::follow(Arc::clone(app)));
+    spawn_in(tasks, wireguard::exchange(Arc::clone(app)));
+    spawn_in(tasks, tunnel_checks::run(Arc::clone(app)));
+    spawn_in(tasks, probing::run(Arc::clone(app)));
+    spawn_in(tasks, loops::install(Arc::clone(app)));
+    spawn_in(tasks, kubernetes::rounds(Arc::clone(app)));
+    spawn_in(tasks, kubernetes::departures(Arc::clone(app)));
+    spawn_in(tasks, kubernetes::missing_agents(Arc::clone(app)));
+    spawn_in(tasks, kubernetes::tell(Arc::clone(app)));
+    spawn_in(tasks, overlay::follow(Arc::clone(app)));
+    spawn_in(tasks, status::watch_quorum(Arc::clone(app)));
+    spawn_in(tasks, condition_log::run(Arc::clone(app)));
+    spawn_in(tasks, slow_disk::watch(Arc::clone(app)));
+    spawn_in(tasks, remote_pod_lookup::ask(Arc::clone(app)));
+    spawn_in(tasks, policy_feed::run(Arc::clone(app)));
+    spawn_in(tasks, policy_feed::keep(Arc::clone(app)));
+    spawn_in(tasks, policy_feed::tell(Arc::clone(app)));
 }
 
 /// Consensus ends first: while it stops, it still needs the mesh.
-async fn shut_down(app: &App) {
-    app.keep_policy();
-    let _ = tokio::time::timeout(Duration::from_secs(2), app.consensus.shutdown()).await;
-    let _ = tokio::time::timeout(Duration::from_secs(2), app.mesh.shutdown()).await;
+pub(crate) async fn shut_down(consensus: Option<&ConsensusHandle>, mesh: Option<&MeshHandle>) {
+    const PATIENCE: Duration = Duration::from_secs(2);
+    if let Some(consensus) = consensus {
+        let _ = tokio::time::timeout(PATIENCE, consensus.shutdown()).await;
+    }
+    if let Some(mesh) = mesh {
+        let _ = tokio::time::timeout(PATIENCE, mesh.shutdown()).await;
+    }
 }
 
 fn wire_heads(mesh: &MeshHandle, consensus: &ConsensusHandle) {

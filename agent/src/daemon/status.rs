@@ -6,17 +6,16 @@ use std::time::{Duration, Instant};
 use weft_ipam::ledger::Ledger;
 use weft_proto::api::{
     Condition, ConsensusStatus, Health, IpamStatus, MemberStatus, MeshStatus, NodeStatus,
-    Readiness, Status,
+    Readiness, Reason, Status,
 };
 use weft_proto::wire::v1::Failure;
 
 use super::{App, MEETING};
-use crate::conditions::{HEARD, Here, Silent, judge, open_mesh, refused, silent};
+use crate::conditions::{HEARD, Here, Silent, judge, open_mesh, refused, removal, silent};
 use crate::nodes::peer_diagnostics;
 use crate::pods::addresses::ipam_status;
 use weft_cluster::leases::LeaseStats;
-use weft_host::aligned_timer;
-use weft_host::lock;
+use weft_host::{aligned_timer, lock};
 use weft_mesh::Refusal;
 use weft_mesh::net::PeerNet;
 use weft_policy::engine::EngineHandle;
@@ -37,11 +36,11 @@ impl App {
         let overlay = self.overlay_status(&mut mesh.members);
         let encryption = self.encryption_status(&mut mesh.members);
         let consensus = self.consensus.status();
-        let stand = self.ipam.stand();
+        let stats = self.ipam.stats();
         let mut dataplane = self.dataplane.status();
         dataplane.repairs += self.encrypting.repairs();
-        let ipam = ipam_status(self.me, &self.config.ranges, &ledger, &view, &stand, &consensus);
-        let mut conditions = self.all_conditions(&consensus, &mesh, &stand, &ipam);
+        let ipam = ipam_status(self.me, &self.config.ranges, &ledger, &view, &stats, &consensus);
+        let mut conditions = self.all_conditions(&consensus, &mesh, &stats, &ipam);
         self.health.findings.date(&mut conditions);
         Status {
             health: conditions.iter().map(|c| c.health).max().unwrap_or_default(),
@@ -95,13 +94,17 @@ impl App {
         };
         let hint = format!(
             "check that its agent runs and has an address of the same family as this node's; if it is \
-             gone for good: `agent rmpeer {gone}`"
+             gone for good: {}",
+            removal(gone, self.kubernetes.is_some())
         );
         let message = format!(
             "no route to the pods of {}: the node's address is not known here",
             names.join(", ")
         );
-        Some(Condition::new(Health::Degraded, "PeerAddressUnknown", message, hint).about(names))
+        Some(
+            Condition::new(Health::Degraded, Reason::PeerAddressUnknown, message, hint)
+                .about(names),
+        )
     }
 
     /// Everything an operator should know, worst first.
@@ -109,7 +112,7 @@ impl App {
         &self,
         consensus: &ConsensusStatus,
         mesh: &MeshStatus,
-        stand: &LeaseStats,
+        stats: &LeaseStats,
         ipam: &IpamStatus,
     ) -> Vec<Condition> {
         let mut all = self.dataplane.conditions();
@@ -133,14 +136,15 @@ impl App {
             port: self.config.mesh_port,
             keyed: mesh.keyed,
             fingerprint: self.fingerprint(&refusals),
+            kubernetes: self.kubernetes.is_some(),
             member: &|node| ledger.member(node).map(|member| member.name.clone()),
         };
         let decides = consensus.quorum && consensus.waiting.is_none();
         all.extend(self.silence(mesh, &ledger, &here, &refusals, decides));
-        let mut all = judge(all, &here, &refusals, consensus, stand, ipam);
+        let mut all = judge(all, &here, &refusals, consensus, stats, ipam);
         let undecided = *lock(&self.health.undecided);
         if undecided.is_none_or(|since| since.elapsed() < MEETING) {
-            all.retain(|c| c.reason != "NoQuorum");
+            all.retain(|c| c.reason != Reason::NoQuorum);
         }
         explain_unready(&mut all, &self.build_readiness());
         all
@@ -200,10 +204,13 @@ pub(crate) async fn watch_quorum(app: Arc<App>) {
 
 /// A node that cannot serve pods is never called well, also where no part of it says why.
 pub(crate) fn explain_unready(all: &mut Vec<Condition>, readiness: &Readiness) {
-    let broken = all.iter().any(|c| c.health == Health::Broken);
-    if let Some(why) = readiness.reasons.first().filter(|_| !broken) {
+    let tells = |why: &&String| {
+        all.iter()
+            .any(|c| c.health == Health::Broken || c.health != Health::Ok && c.message == **why)
+    };
+    if let Some(why) = readiness.reasons.first().filter(|why| !tells(why)) {
         let hint = "wait a few seconds; if it stays so, look at the agent's log";
-        all.insert(0, Condition::new(Health::Broken, "NotReady", why.clone(), hint));
+        all.insert(0, Condition::new(Health::Broken, Reason::NotReady, why.clone(), hint));
     }
 }
 
@@ -215,7 +222,7 @@ pub(crate) fn unwritable(why: &str) -> String {
 pub(crate) fn run_dir_unwritable(why: &str) -> Condition {
     Condition::new(
         Health::Broken,
-        "RunDirUnwritable",
+        Reason::RunDirUnwritable,
         unwritable(why),
         "free space on RUN_DIR, or make it writable: the agent goes on by itself",
     )
@@ -227,7 +234,7 @@ mod tests {
 
     #[test]
     fn an_unready_node_is_never_shown_as_healthy() {
-        let degraded = || vec![Condition::new(Health::Degraded, "PeerDead", "n2", "")];
+        let degraded = || vec![Condition::new(Health::Degraded, Reason::PeerDead, "n2", "")];
         let told = |mut all: Vec<Condition>, why: &[&str]| {
             let reasons = why.iter().map(ToString::to_string).collect();
             let ready = why.is_empty();
@@ -237,11 +244,15 @@ mod tests {
         };
         assert_eq!(told(degraded(), &[]), degraded());
         let unready = told(degraded(), &["not set up yet", "and more"]);
-        let reasons: Vec<_> = unready.iter().map(|c| (c.health, c.reason.as_str())).collect();
-        assert_eq!(reasons, [(Health::Broken, "NotReady"), (Health::Degraded, "PeerDead")]);
+        let reasons: Vec<_> = unready.iter().map(|c| (c.health, &c.reason)).collect();
+        assert_eq!(
+            reasons,
+            [(Health::Broken, &Reason::NotReady), (Health::Degraded, &Reason::PeerDead)]
+        );
         assert_eq!(unready[0].message, "not set up yet");
         // Said already, and better.
-        let broken = || vec![Condition::new(Health::Broken, "NotJoined", "no peer", "")];
+        let broken = || vec![Condition::new(Health::Broken, Reason::NotJoined, "no peer", "")];
         assert_eq!(told(broken(), &["no peer"]), broken());
+        assert_eq!(told(degraded(), &["n2"]), degraded());
     }
 }

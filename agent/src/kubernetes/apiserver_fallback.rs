@@ -5,7 +5,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Health, Reason};
 
 use weft_config::Kubernetes;
 
@@ -27,7 +27,7 @@ pub(crate) fn silent(
     let service = service(config)?;
     Some(Condition::new(
         Health::Degraded,
-        "ServiceSilent",
+        Reason::ServiceSilent,
         format!(
             "the API server answers at {endpoint}, but not at {service}, the address of its service: \
              pods on this node probably reach no service, and so no DNS"
@@ -41,7 +41,7 @@ pub(crate) fn silent(
 pub(crate) fn proxy_silent() -> Condition {
     Condition::new(
         Health::Degraded,
-        "KubeProxySilent",
+        Reason::KubeProxySilent,
         "kube-proxy does not answer at 127.0.0.1:10249 any more: if it has stopped, services on this \
          node lead to pods that are gone, and not to new ones",
         format!(
@@ -83,7 +83,7 @@ mod tests {
         assert_eq!(silent(&config, None), None);
         assert_eq!(silent(&config, via(89)), None, "kube-proxy may be starting");
         let told = silent(&config, via(90)).unwrap();
-        assert_eq!((told.health, told.reason.as_str()), (Health::Degraded, "ServiceSilent"));
+        assert_eq!((told.health, &told.reason), (Health::Degraded, &Reason::ServiceSilent));
         assert!(told.message.contains("192.0.2.1:6443"), "{}", told.message);
         assert!(told.message.contains("10.96.0.1:443"), "{}", told.message);
     }

@@ -18,14 +18,13 @@ use crate::api::Token;
 use crate::daemon::listeners::Listeners;
 use crate::daemon::range::{check_connections, check_overlaps};
 use crate::daemon::start::was_at_work;
+use crate::daemon::starting_backend::{Room, StartingBackend, Waits};
 use crate::kubernetes::apiserver_fallback;
-use crate::kubernetes::starting_backend::{self, StartingBackend};
 use weft_cluster::consensus::{Consensus, Founding};
 use weft_config::{Config, Init};
 use weft_host::lock;
 use weft_kube::cache::Store;
 use weft_kube::departed::Departed;
-use weft_kube::event_queue::HOLD;
 use weft_kube::events::Emitter;
 use weft_kube::founding::{Me, Record, Step, decide};
 use weft_kube::record::Seen;
@@ -64,9 +63,6 @@ impl Boot {
     }
 }
 
-/// Conditions while the agent is not up yet.
-pub(crate) type Waits = Arc<Mutex<Vec<Condition>>>;
-
 /// Finds out what is needed; `None` if it was asked to stop meanwhile. While it
 /// waits, it answers HTTP.
 pub(crate) async fn boot(
@@ -81,8 +77,7 @@ pub(crate) async fn boot(
     kube.remember(&store.get().endpoints);
     let member = is_member(config, me, &store).await?;
     let waits = Waits::default();
-    let host = config.kubernetes.service_host.as_deref();
-    let forbidden = judge::service_overlap(host, &config.ranges).filter(|_| !was_at_work(config));
+    let forbidden = forbidden(config);
     if forbidden.is_none()
         && overlap(config).is_none()
         && let Some(known) = from_memory(config, &store, member)
@@ -90,15 +85,8 @@ pub(crate) async fn boot(
         tracing::info!("starting from what is known; the API server is asked meanwhile");
         return Ok(Some(finish(config, kube, store, known)));
     }
-    let events = Emitter::new(kube.clone());
-    let local = local.lend()?;
-    let room = Arc::new(StartingBackend::new(config, me, kube.clone(), Arc::clone(&waits)));
-    let (close, closed) = tokio::sync::oneshot::channel();
-    let serving =
-        tokio::spawn(starting_backend::serve(local, Arc::clone(&room), token.clone(), closed));
-    let telling = tokio::spawn(crate::kubernetes::publish_events::tell(events, move || {
-        (room.conditions(), HOLD)
-    }));
+    let room = StartingBackend::new(config, me, Some(kube.clone()), Arc::clone(&waits));
+    let room = Room::open(room, local, token)?;
     let work = async {
         match forbidden {
             Some(condition) => {
@@ -123,11 +111,70 @@ pub(crate) async fn boot(
         known = work => Some(known),
         () = stop => None,
     };
-    telling.abort();
-    let _ = close.send(());
-    // An error means that it was cancelled, which is an end too.
-    let _ended = serving.await;
+    room.close().await;
     Ok(known.map(|known| finish(config, kube, store, known)))
+}
+
+/// Services would not be reached any more: nothing that this node could wait for changes that.
+pub(crate) fn forbidden(config: &Config) -> Option<Condition> {
+    let host = config.kubernetes.service_host.as_deref();
+    judge::service_overlap(host, &config.ranges).filter(|_| !was_at_work(config))
+}
+
+/// For a node that is not to start yet, but to be in touch with others. Nothing is founded. `show` is
+/// told what is in the way.
+pub(crate) async fn outside(
+    config: &Config,
+    me: NodeId,
+    kube: Kube,
+    show: impl Fn(Option<Condition>),
+) -> Result<Boot> {
+    let store = Store::open(&config.state_dir);
+    kube.remember(&store.get().endpoints);
+    let member = is_member(config, me, &store).await?;
+    let mut pace = pace::FirstStart::default();
+    loop {
+        match meet(config, &kube, &store, member).await {
+            Ok(known) => {
+                show(None);
+                return Ok(finish(config, kube, store, known));
+            }
+            Err(Wait { problem, asked_for, unconnected }) => {
+                show(Some(problem));
+                let pause = pace.after(asked_for, unconnected, rand::random());
+                tokio::time::sleep(pause.max(kube.rest())).await;
+            }
+        }
+    }
+}
+
+async fn meet(config: &Config, kube: &Kube, store: &Store, member: bool) -> Result<Known, Wait> {
+    if let Some(known) = from_memory(config, store, member) {
+        return Ok(known);
+    }
+    let waits = |what: &'static str| move |e: KubeError| Wait::of(kube, what, &e);
+    look_at_own_node(kube, store, !was_at_work(config))
+        .await
+        .map_err(waits("this Node's addresses"))?;
+    let keys = cluster_keys(config, kube, store).await.map_err(waits("the cluster key"))?;
+    // In this order: of two that start at a time, one finds the other.
+    be_found(config, kube, store).await.map_err(waits("where this node is"))?;
+    let (contacts, _) = kube.ask_nodes().await.map_err(waits("where other nodes are"))?;
+    Ok(Known { keys, founding: Some(Founding::Observer), contacts, claim: None })
+}
+
+/// Notes on the own Node where this one is.
+async fn be_found(config: &Config, kube: &Kube, store: &Store) -> Result<(), KubeError> {
+    let own: Vec<IpAddr> = match config.node_ip {
+        Some(own) => vec![own],
+        None => own_addresses(&store.get().addresses),
+    };
+    if own.is_empty() {
+        return Ok(());
+    }
+    let own: Vec<String> = own.iter().map(|ip| contacts::contact(*ip, config.mesh_port)).collect();
+    let note = json!({ node::UNDERLAY: own.join(",") });
+    kube.patch_own_node(&json!({ "metadata": { "annotations": note } })).await
 }
 
 /// With the range to take instead, if kube-proxy is there to tell.
@@ -305,13 +352,7 @@ async fn attempt(
             }
         }
     }
-    let keys = if config.password.is_empty() {
-        let keys = kube.keys_or_new().await.map_err(waits("the cluster key"))?;
-        keep(store, |cache| cache.keys.clone_from(&keys));
-        keys
-    } else {
-        config.password.clone()
-    };
+    let keys = cluster_keys(config, kube, store).await.map_err(waits("the cluster key"))?;
     if by_list(config) {
         return Ok(Known { keys, founding: None, contacts: Vec::new(), claim: None });
     }
@@ -323,6 +364,19 @@ async fn attempt(
     });
     let claim = memory.wrote.filter(|_| founding == Founding::Single).map(Claim);
     Ok(Known { keys, founding: Some(founding), contacts: record.contacts, claim })
+}
+
+async fn cluster_keys(
+    config: &Config,
+    kube: &Kube,
+    store: &Store,
+) -> Result<Vec<String>, KubeError> {
+    if !config.password.is_empty() {
+        return Ok(config.password.clone());
+    }
+    let keys = kube.keys_or_new().await?;
+    keep(store, |cache| cache.keys.clone_from(&keys));
+    Ok(keys)
 }
 
 fn keep(store: &Store, change: impl Fn(&mut weft_kube::cache::Cache)) {

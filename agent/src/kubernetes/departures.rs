@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use weft_proto::api::Condition;
+use weft_proto::api::{Condition, Reason};
 use weft_proto::id::NodeId;
 
 use super::{Wired, judge, recovery, stays};
@@ -59,7 +59,7 @@ async fn follow(app: &Arc<App>, wired: &Wired) {
             () = stays::watch(app, wired, &nodes) => {}
         }
         wired.departed().pause();
-        app.condition("NodeGone", None);
+        app.condition(Reason::NodeGone, None);
         tokio::time::sleep(LOOK).await;
     }
 }
@@ -82,12 +82,12 @@ async fn look(app: &Arc<App>, wired: &Wired, nodes: &Mutex<Nodes>) {
         if app.leads() {
             let due = refused.due(&verdict.evict, Instant::now());
             let stays = refused.0.values().next().map(|(_, condition)| condition.clone());
-            app.condition("NodeGone", judge::node_gone(&verdict.alive).or(stays));
+            app.condition(Reason::NodeGone, judge::node_gone(&verdict.alive).or(stays));
             // All at once: each takes seconds, and meanwhile nobody looks who else is leaving.
             let evicted = join_all(due.into_iter().map(|n| evict(app, wired, n, &told))).await;
             refused.0.extend(evicted.into_iter().flatten());
         } else {
-            app.condition("NodeGone", None);
+            app.condition(Reason::NodeGone, None);
         }
         tokio::time::sleep(LOOK).await;
     }

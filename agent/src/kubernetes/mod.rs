@@ -9,10 +9,9 @@ pub mod departures;
 mod judge;
 mod missing_agents;
 mod own_node;
-mod publish_events;
+pub(crate) mod publish_events;
 mod recovery;
 mod round;
-mod starting_backend;
 mod stays;
 mod unread;
 
@@ -22,8 +21,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
-pub(crate) use boot::{Boot, boot};
+pub(crate) use boot::{Boot, boot, forbidden, outside};
 pub(crate) use departures::run as departures;
+pub(crate) use judge::denied;
 pub(crate) use missing_agents::run as missing_agents;
 pub(crate) use publish_events::run as tell;
 pub(crate) use round::run as rounds;
@@ -35,8 +35,7 @@ use weft_proto::id::NodeId;
 
 use crate::nodes::grow::Used;
 use weft_cluster::consensus::Founding;
-use weft_host::lock;
-use weft_host::machine;
+use weft_host::{lock, machine};
 use weft_kube::cache::{Cache, Store};
 use weft_kube::departed::Departed;
 use weft_kube::events::Emitter;

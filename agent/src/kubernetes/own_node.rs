@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::id::ClusterId;
 
 use super::unread::Unread;
@@ -12,7 +12,7 @@ use crate::daemon::App;
 use crate::pods::cni;
 use weft_host::machine;
 use weft_kube::contacts::contact;
-use weft_kube::event_queue::Tiding;
+use weft_kube::event_queue::QueuedEvent;
 use weft_kube::events::Emitter;
 use weft_kube::node::{self, DOWN, Network, Node};
 use weft_kube::{Kube, KubeError};
@@ -63,7 +63,7 @@ impl Dispute {
 fn disputed(said: &str) -> Condition {
     Condition::new(
         Health::Degraded,
-        "NetworkUnavailable",
+        Reason::NetworkUnavailable,
         format!(
             "another program says again and again that this Node has no network ({said}), so that new \
              pods come here only now and then"
@@ -100,13 +100,13 @@ pub(crate) async fn look(
 ) -> Result<(), KubeError> {
     let kube = &wired.kube;
     let Some(own) = kube.own_node().await? else {
-        app.condition("NodeMissing", Some(judge::no_node(kube)));
+        app.condition(Reason::NodeMissing, Some(judge::no_node(kube)));
         return Ok(());
     };
-    app.condition("NodeMissing", None);
+    app.condition(Reason::NodeMissing, None);
     let now = Instant::now();
     let installed = app.config.cni_conf_dir.as_deref().filter(|_| ready);
-    app.condition("CniUnread", seen.unread.look(&own, installed, now));
+    app.condition(Reason::CniUnread, seen.unread.look(&own, installed, now));
     follow_address(app, wired, &own).await;
     let shut = seen.is_shut(ready, now);
     let network = if ready {
@@ -119,10 +119,10 @@ pub(crate) async fn look(
     let denied = own.denies_network().filter(|_| ready);
     if seen.dispute.goes_on(denied.is_some(), now) {
         if let Some(reason) = denied {
-            app.condition("NetworkUnavailable", Some(disputed(reason)));
+            app.condition(Reason::NetworkUnavailable, Some(disputed(reason)));
         }
     } else {
-        app.condition("NetworkUnavailable", None);
+        app.condition(Reason::NetworkUnavailable, None);
     }
     let Some(patch) = own.patch(&notes(app, wired, cluster), &network, &node::now()) else {
         return Ok(());
@@ -170,9 +170,9 @@ fn why_unready(app: &App) -> String {
 async fn tell_of_return(kube: &Kube, events: &Emitter) {
     tracing::info!("this node was marked as one without an agent: new pods may come again");
     let note = "resolved: weft's agent is back, and new pods can start".to_owned();
-    let tiding = Tiding { reason: DOWN.to_owned(), warning: false, note };
+    let event = QueuedEvent { reason: DOWN.to_owned(), warning: false, note };
     let about = Emitter::node(kube.node_name());
-    let _in_vain = tokio::time::timeout(TELL, events.emit(&about, &tiding)).await;
+    let _in_vain = tokio::time::timeout(TELL, events.emit(&about, &event)).await;
 }
 
 /// The Node's InternalIPs decide, unless NODE_IP does.
@@ -185,7 +185,10 @@ async fn follow_address(app: &App, wired: &Wired, own: &Node) {
     // On disk before a new life reads it.
     wired.keep(move |cache| cache.addresses.clone_from(&told)).await;
     let found = own_addresses(&addresses);
-    app.condition("NodeAddress", found.is_empty().then(|| judge::foreign_address(&addresses)));
+    app.condition(
+        Reason::NodeAddress,
+        found.is_empty().then(|| judge::foreign_address(&addresses)),
+    );
     let used = [&wired.addresses, &app.overlay.underlay];
     if used.iter().all(|used| judge::other_addresses(&addresses, &found, used)) {
         app.renew(format!("the Node's InternalIPs on this machine are now {found:?}"));

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::reason::Property;
+use weft_proto::api::{Condition, Health, Reason};
 
 use crate::daemon::App;
 use weft_kube::event_queue::{EventQueue, HOLD};
@@ -39,11 +40,10 @@ impl App {
 /// are gone only the leader knows. Who has told of them and leads no more must not say that they are back: so both become
 /// notes, which are neither told nor over.
 fn leave_to_leader(conditions: &mut Vec<Condition>) {
-    let everybodys = |reason: &str| matches!(reason, "PeerDead" | "AddressesLow");
-    for condition in conditions.iter_mut().filter(|c| everybodys(&c.reason)) {
+    for condition in conditions.iter_mut().filter(|c| c.reason.has(Property::SeenByAll)) {
         condition.health = Health::Ok;
     }
-    conditions.push(Condition::new(Health::Ok, "NodeGone", String::new(), String::new()));
+    conditions.push(Condition::new(Health::Ok, Reason::NodeGone, String::new(), String::new()));
 }
 
 /// Tells what `conditions` yields; what cannot be delivered is told later.
@@ -52,18 +52,18 @@ pub(crate) async fn tell(
     conditions: impl Fn() -> (Vec<Condition>, Duration) + Send,
 ) {
     let node = events.own_node();
-    let mut tidings = EventQueue::default();
+    let mut queue = EventQueue::default();
     let mut failures = 0;
     loop {
         let (found, hold) = conditions();
-        tidings.repeat(events.again());
-        let due = tidings.due(&found, hold, Instant::now());
+        queue.repeat(events.again());
+        let due = queue.due(&found, hold, Instant::now());
         let mut failed = false;
-        for tiding in due {
-            match events.emit(&node, &tiding).await {
-                Ok(()) => tidings.told(&tiding, Instant::now()),
+        for event in due {
+            match events.emit(&node, &event).await {
+                Ok(()) => queue.told(&event, Instant::now()),
                 Err(error) => {
-                    tracing::debug!(reason = tiding.reason, "Event not delivered: {error}");
+                    tracing::debug!(reason = event.reason, "Event not delivered: {error}");
                     failed = true;
                     break;
                 }
@@ -90,12 +90,18 @@ mod tests {
 
     #[test]
     fn who_leads_no_more_says_neither_that_it_lasts_nor_that_it_is_over() {
-        let found = |reason: &str| Condition::new(Health::Degraded, reason, "m", String::new());
-        let mut conditions = vec![found("PeerDead"), found("NoQuorum")];
+        let found = |reason: Reason| Condition::new(Health::Degraded, reason, "m", String::new());
+        let mut conditions = vec![found(Reason::PeerDead), found(Reason::NoQuorum)];
         leave_to_leader(&mut conditions);
-        let left: Vec<_> = conditions.iter().map(|c| (c.reason.as_str(), c.health)).collect();
-        let quiet = |reason| (reason, Health::Ok);
-        assert_eq!(left, [quiet("PeerDead"), ("NoQuorum", Health::Degraded), quiet("NodeGone")]);
+        let left: Vec<_> = conditions.iter().map(|c| (&c.reason, c.health)).collect();
+        assert_eq!(
+            left,
+            [
+                (&Reason::PeerDead, Health::Ok),
+                (&Reason::NoQuorum, Health::Degraded),
+                (&Reason::NodeGone, Health::Ok),
+            ]
+        );
     }
 
     #[test]

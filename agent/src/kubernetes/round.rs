@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
-use weft_proto::api::Condition;
+use weft_proto::api::{Condition, Reason};
 use weft_proto::id::{ClusterId, NodeId};
 use weft_proto::wire::v1::{Failure, NodeRecord};
 
@@ -73,7 +73,7 @@ struct State {
 pub(crate) async fn run(app: Arc<App>) {
     let Some(wired) = &app.kubernetes else { return std::future::pending().await };
     let unmounted = mountinfo(&app.config).and_then(|info| judge::unmounted(&app.config, &info));
-    app.condition("HostPathMissing", unmounted);
+    app.condition(Reason::HostPathMissing, unmounted);
     let mut state = State {
         targets: app.mesh.targets().into_iter().filter(|t| !app.config.peers.contains(t)).collect(),
         keys: wired.store.get().keys.clone(),
@@ -84,15 +84,15 @@ pub(crate) async fn run(app: Arc<App>) {
     loop {
         let local = app.local();
         let result = round(&app, wired, &mut state, &local).await;
-        app.condition("KubernetesAway", judge::away(&wired.kube));
-        app.condition("KubernetesDenied", judge::denied(&wired.kube));
+        app.condition(Reason::KubernetesAway, judge::away(&wired.kube));
+        app.condition(Reason::KubernetesDenied, judge::denied(&wired.kube));
         let silent = apiserver_fallback::silent(&app.config.kubernetes, wired.kube.fallback());
-        app.condition("ServiceSilent", silent);
+        app.condition(Reason::ServiceSilent, silent);
         // It is on this machine, whatever became of the round.
         let told = state.proxy.hear(proxy::settings().await, Instant::now());
-        app.condition("ClusterCidr", judge::hidden(told, app.consensus.ledger().ranges()));
+        app.condition(Reason::ClusterCidr, judge::hidden(told, app.consensus.ledger().ranges()));
         let stopped = state.proxy.has_stopped();
-        app.condition("KubeProxySilent", stopped.then(apiserver_fallback::proxy_silent));
+        app.condition(Reason::KubeProxySilent, stopped.then(apiserver_fallback::proxy_silent));
         let members = app.consensus.ledger().members().count();
         let pause = match result {
             Err(error) => {
@@ -113,7 +113,7 @@ pub(crate) async fn run(app: Arc<App>) {
         let until = state.own_node.sooner(Instant::now() + pause);
         // While the server is away, local news do not make it come back.
         while Instant::now() < until && (failures > 0 || app.local() == local) {
-            app.condition("KubernetesAway", judge::away(&wired.kube));
+            app.condition(Reason::KubernetesAway, judge::away(&wired.kube));
             let doubted = |read| others_key(&app.mesh.refusals(), read, Instant::now());
             if failures == 0 && !wired.is_astray() && state.keys_read.is_some_and(doubted) {
                 // Else the next round tells.
@@ -155,7 +155,7 @@ async fn round(
         let taken = keys(app, wired, state, local).await;
         if !taken.as_ref().is_err_and(KubeError::is_away) {
             let told = |error| judge::unusable(&wired.kube, "the cluster key", error);
-            app.condition("KubernetesUnusable", taken.as_ref().err().and_then(told));
+            app.condition(Reason::KubernetesUnusable, taken.as_ref().err().and_then(told));
         }
         settle(taken)?;
     }
@@ -175,9 +175,9 @@ async fn round(
         }
         let host = app.config.kubernetes.service_host.as_deref();
         let overlap = judge::services_within(host, &state.services, ledger.ranges());
-        app.condition("ServiceOverlap", overlap);
+        app.condition(Reason::ServiceOverlap, overlap);
         let service = apiserver_fallback::service_address(&app.config.kubernetes).map(|at| at.ip());
-        app.condition("ServiceFamily", judge::service_family(service, ledger.ranges()));
+        app.condition(Reason::ServiceFamily, judge::service_family(service, ledger.ranges()));
     }
     if due {
         let endpoints = wired.kube.endpoints().await;
@@ -301,13 +301,13 @@ async fn record(
     let astray = elsewhere != Some(false) || matches!(step, Step::Differs(_));
     wired.astray.store(astray, Ordering::Relaxed);
     if !astray {
-        app.condition("ClusterDiffers", None);
+        app.condition(Reason::ClusterDiffers, None);
     }
     match step {
         Step::Create(_) | Step::Replace(_) if astray => {
             match local.cluster.filter(|_| elsewhere == Some(true)) {
                 Some(mine) if state.located => {
-                    app.condition("ClusterDiffers", Some(judge::misled(kube, mine)));
+                    app.condition(Reason::ClusterDiffers, Some(judge::misled(kube, mine)));
                 }
                 Some(mine) => leave(app, mine, None),
                 None => {}
@@ -408,9 +408,9 @@ async fn follow(
     let twin = twin(app, wired, local, &seen.record, &own).await;
     let alone = state.alone_since.is_some_and(|since| since.elapsed() >= ALONE);
     let silent = seen.record.founded && local.cluster.is_none() && alone && twin.is_none();
-    app.condition("PeerIsSelf", twin);
+    app.condition(Reason::PeerIsSelf, twin);
     app.condition(
-        "ClusterSilent",
+        Reason::ClusterSilent,
         silent.then(|| judge::silent(&wired.kube, &seen.record, app.config.mesh_port)),
     );
     Ok(())
@@ -459,7 +459,7 @@ async fn look_for_peers(
     let others = local.cluster.is_none() || app.consensus.ledger().members().count() > 1;
     if !(app.alone() && others) {
         (state.alone_since, state.lists, state.next_list) = (None, 0, None);
-        app.condition("ClusterSilent", None);
+        app.condition(Reason::ClusterSilent, None);
         return Ok(());
     }
     let now = Instant::now();
@@ -516,7 +516,7 @@ async fn differs(
     if !goes {
         let told = wired.kube.own_node().await?.and_then(|n| n.told_to_join());
         if told != Some(theirs) {
-            app.condition("ClusterDiffers", Some(judge::differs(&wired.kube, mine, theirs)));
+            app.condition(Reason::ClusterDiffers, Some(judge::differs(&wired.kube, mine, theirs)));
             return Ok(());
         }
     }
@@ -527,7 +527,7 @@ async fn differs(
 /// The next life starts without the state of this cluster, once no pod needs an address of it.
 fn leave(app: &App, mine: ClusterId, theirs: Option<ClusterId>) {
     if let Err(leases) = app.ipam.stop_allocating(&App::own_key()) {
-        app.condition("ClusterDiffers", Some(judge::moved(mine, theirs, leases)));
+        app.condition(Reason::ClusterDiffers, Some(judge::moved(mine, theirs, leases)));
         return;
     }
     match archived_state::ask(&app.config.state_dir) {

@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Health, Reason};
 
 use crate::pods::cni::CONFLIST;
 use weft_kube::node::Node;
@@ -47,7 +47,7 @@ impl Unread {
         (now.saturating_duration_since(since) >= PATIENCE).then(|| {
             Condition::new(
                 Health::Broken,
-                "CniUnread",
+                Reason::CniUnread,
                 format!(
                     "the runtime does not read {}, or does not find the plugin: the Node says `{}`",
                     directory.join(CONFLIST).display(),

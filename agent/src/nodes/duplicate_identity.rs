@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use weft_cluster::identity::duplicate::{Guard, HINT};
 use weft_mesh::Copied;
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Health, Reason};
 
 use crate::daemon::App;
 
@@ -13,14 +13,14 @@ use crate::daemon::App;
 pub(crate) async fn watch(app: Arc<App>, guard: Guard) {
     let show = |copied: Option<&Copied>| {
         app.condition(
-            "IdentityCopied",
+            Reason::IdentityCopied,
             copied.map(|copied| {
                 let message = format!(
                     "another machine runs with a copy of this node's state directory: no new pods \
-                     here, those that run stay. LogDedup by {}",
+                     here, those that run stay. Said by {}",
                     copied.message
                 );
-                Condition::new(Health::Broken, "IdentityCopied", message, HINT)
+                Condition::new(Health::Broken, Reason::IdentityCopied, message, HINT)
             }),
         );
     };

@@ -1,6 +1,7 @@
 //! The other nodes, and what this one is to them: where they are, whether packets get there, whether
 //! they are encrypted, and who belongs to the cluster.
 
+pub(crate) mod ask;
 pub(crate) mod cluster_status;
 pub(crate) mod duplicate_identity;
 pub(crate) mod encryption;

@@ -29,10 +29,8 @@ use weft_proto::id::NodeId;
 use crate::daemon::loops::write_pause;
 use crate::daemon::{App, MEETING, SETTLE_AT_MOST};
 use weft_host::active_since::ActiveSince;
-use weft_host::aligned_timer;
-use weft_host::files;
-use weft_host::lock;
 use weft_host::merge_join::merge_join;
+use weft_host::{aligned_timer, files, lock};
 use weft_mesh::net::{MeshView, PeerNet};
 use weft_policy::world::Change;
 

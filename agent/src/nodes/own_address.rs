@@ -5,17 +5,16 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ipnet::IpNet;
 use weft_ipam::leases::ClaimError;
-use weft_proto::api::{Condition, Health};
+use weft_proto::Family;
+use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::frame::Frame;
 use weft_proto::ledger::{Op, Outcome, Refusal};
 use weft_proto::wire::v1;
 
 use crate::api::backend::Backend;
 use crate::daemon::App;
-use weft_cluster::leases::BackendError;
-use weft_cluster::leases::{ClaimFailed, Gate, LeaseFacts, catch_up};
+use weft_cluster::leases::{BackendError, ClaimFailed, Gate, LeaseFacts, catch_up};
 use weft_mesh::net::PeerNet;
 
 /// How long one try may take.
@@ -31,19 +30,19 @@ pub(crate) async fn hold(app: Arc<App>) {
         let closed = matches!(app.ipam.gate(), Gate::Closed(_));
         if ledger.member(app.me).is_some() && !app.ipam.is_leaving() && !closed {
             let mut failed = None;
-            for ipv6 in [false, true] {
-                let wanted = ledger.ranges().iter().any(|r| matches!(r, IpNet::V6(_)) == ipv6);
-                if wanted && let Err(e) = app.hold_family(ipv6).await {
+            for family in Family::ALL {
+                let wanted = ledger.ranges().iter().any(|r| Family::of_net(r) == family);
+                if wanted && let Err(e) = app.hold_family(family).await {
                     failed = Some(e);
                 }
             }
             let pause = failed.is_some();
             app.condition(
-                "NoOwnAddress",
+                Reason::NoOwnAddress,
                 failed.map(|e| {
                     Condition::new(
                         Health::Broken,
-                        "NoOwnAddress",
+                        Reason::NoOwnAddress,
                         format!("this node has no overlay address of its own: {e}"),
                         remedy(&e, app.config.expose_ip.is_some()),
                     )
@@ -53,7 +52,7 @@ pub(crate) async fn hold(app: Arc<App>) {
                 tokio::time::sleep(Duration::from_secs(2)).await;
             }
         } else {
-            app.condition("NoOwnAddress", None);
+            app.condition(Reason::NoOwnAddress, None);
         }
         tokio::select! {
             changed = ledgers.changed() => if changed.is_err() { return },
@@ -87,12 +86,12 @@ impl App {
         }
     }
 
-    async fn hold_family(&self, ipv6: bool) -> Result<(), BackendError> {
+    async fn hold_family(&self, family: Family) -> Result<(), BackendError> {
         let key = Self::own_key();
         let facts = LeaseFacts::default();
         let ledger = self.consensus.ledger();
         let owner = |ip: IpAddr| ledger.owner_of(ip).map(|b| b.owner);
-        for address in self.own_addresses().into_iter().filter(|a| a.is_ipv6() == ipv6) {
+        for address in self.own_addresses().into_iter().filter(|a| Family::of(*a) == family) {
             match owner(address) {
                 Some(node) if node == self.me => return Ok(()),
                 // The block went to another node (this one was evicted): so must the address.
@@ -109,10 +108,10 @@ impl App {
                 },
             }
         }
-        if let Some(wanted) = self.config.expose_ip.filter(|net| net.addr().is_ipv6() == ipv6) {
+        if let Some(wanted) = self.config.expose_ip.filter(|net| Family::of_net(net) == family) {
             return self.take(&key, wanted.addr(), &facts, ONE_TRY).await;
         }
-        let (address, existing) = self.ipam.allocate(&key, ipv6, None, &facts, ONE_TRY).await?;
+        let (address, existing) = self.ipam.allocate(&key, family, None, &facts, ONE_TRY).await?;
         if !existing {
             tracing::info!(%address, "own overlay address");
         }

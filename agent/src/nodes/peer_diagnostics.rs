@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use weft_proto::api::{Condition, Health, MemberStatus};
+use weft_proto::Family;
+use weft_proto::api::{Condition, Health, MemberStatus, Reason};
 use weft_proto::id::NodeId;
 
 use crate::daemon::App;
@@ -39,7 +40,7 @@ fn with_firewall(hint: String, chains: &[String]) -> String {
 
 fn cut_off(address: IpAddr, why: &str) -> Condition {
     condition(
-        "NoUnderlay",
+        Reason::NoUnderlay,
         format!("{why}: nothing gets from this node's address {address} to other nodes"),
         "`ip link` shows that device: set it up, and check its cable, the port of the switch, and what \
          a bond or VLAN is made on; weft goes on by itself",
@@ -74,7 +75,7 @@ pub(crate) fn smaller_mtu(
     (own, encryption): (u32, EncryptionMode),
 ) -> Option<Condition> {
     // A node with a tunnel over IPv6 has so much less than others, from the same network.
-    let usual = overhead(true, encryption) - overhead(false, encryption);
+    let usual = overhead(Family::V6, encryption) - overhead(Family::V4, encryption);
     let others = view.members.iter().filter(|(node, _)| **node != me && view.is_alive(**node));
     let small: Vec<_> = others
         .map(|(_, member)| &member.record)
@@ -84,7 +85,7 @@ pub(crate) fn smaller_mtu(
     let names = first_of(small.iter().map(|record| &record.name), NAMED);
     Some(Condition::new(
         Health::Ok,
-        "MtuDiffers",
+        Reason::MtuDiffers,
         format!(
             "the pods' MTU is {own} here, and down to {least} on {names}: larger packets to there may \
              be lost, unless they are of TCP"
@@ -105,9 +106,9 @@ pub(crate) fn too_large(
     found.sort();
     let names = first_of(found.iter().map(|(name, _)| name), NAMED);
     // By IPv6 it is more than that.
-    let wire = own.saturating_add(overhead(false, encryption));
+    let wire = own.saturating_add(overhead(Family::V4, encryption));
     Some(condition(
-        "MtuTooLarge",
+        Reason::MtuTooLarge,
         format!("the pods' MTU is {own}; the way to {names} carries {least} at most"),
         &format!(
             "set MTU={least} on all nodes, in Kubernetes by `kubectl -n kube-system set env \
@@ -170,7 +171,7 @@ mod tests {
         };
         let mixed = [(1, 8950, Alive), (2, 1450, Alive), (3, 8950, Alive), (4, 1400, Alive)];
         let found = told(&mixed, 8950).unwrap();
-        assert_eq!((found.reason.as_str(), found.health), ("MtuDiffers", Health::Ok));
+        assert_eq!((&found.reason, found.health), (&Reason::MtuDiffers, Health::Ok));
         assert!(found.message.contains("8950 here, and down to 1400 on n2, n4:"), "{found:?}");
         assert!(found.hint.contains("MTU=1400"), "{}", found.hint);
         assert_eq!(told(&mixed, 1400), None, "what it sends is taken everywhere");
@@ -185,7 +186,7 @@ mod tests {
         assert_eq!(too_large(Vec::new(), (1450, EncryptionMode::Off)), None);
         let found = [("n3", 1372), ("n2", 1400)].map(|(name, size)| (name.to_owned(), size));
         let told = too_large(found.to_vec(), (1450, EncryptionMode::Off)).unwrap();
-        assert_eq!((&*told.reason, told.health), ("MtuTooLarge", Health::Degraded));
+        assert_eq!((&told.reason, told.health), (&Reason::MtuTooLarge, Health::Degraded));
         assert!(told.message.ends_with("the way to n2, n3 carries 1372 at most"), "{told:?}");
         assert!(told.hint.contains("MTU=1372") && told.hint.contains("1500 bytes"), "{told:?}");
     }
@@ -204,7 +205,7 @@ mod tests {
     #[test]
     fn a_device_that_cannot_send_is_named() {
         let told = cut_off("192.0.2.1".parse().unwrap(), "bond0.7 is down");
-        assert_eq!((told.reason.as_str(), told.health), ("NoUnderlay", Health::Degraded));
+        assert_eq!((&told.reason, told.health), (&Reason::NoUnderlay, Health::Degraded));
         assert!(told.message.starts_with("bond0.7 is down") && told.message.contains("192.0.2.1"));
     }
 }

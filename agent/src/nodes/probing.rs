@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::MissedTickBehavior;
-use weft_proto::api::{Condition, Health, MemberStatus, OverlayStatus};
+use weft_proto::api::{Condition, Health, MemberStatus, OverlayStatus, Reason};
 use weft_proto::id::NodeId;
 use weft_proto::names::PROBE_PORT;
 
@@ -20,9 +20,8 @@ use crate::nodes::peer_diagnostics;
 use crate::nodes::probe::{
     Echo, Fault, Packet, Peer, ProbeSocket, Prober, SMALLEST, Verdict, udp_payload,
 };
-use weft_host::aligned_timer;
-use weft_host::lock;
 use weft_host::text::first_of;
+use weft_host::{aligned_timer, lock};
 use weft_mesh::FULL_MESH;
 use weft_mesh::net::{Liveness, MeshView, PeerNet};
 
@@ -256,7 +255,7 @@ fn fault_condition(
                 .to_owned(),
         ),
     };
-    Some(Condition::new(Health::Degraded, "DataPath", message, hint))
+    Some(Condition::new(Health::Degraded, Reason::DataPath, message, hint))
 }
 
 /// Both may be one node's: of IPv6 it often has several in the same network, and sends from any.
@@ -490,7 +489,7 @@ mod tests {
         let peers: Vec<_> =
             (1..=7).map(|n| (format!("n{n}"), Duration::from_secs(n * 10))).collect();
         let all = fault_condition(Fault::All, &peers, 1450, 7002, false).unwrap();
-        assert_eq!((all.health, all.reason.as_str()), (Health::Degraded, "DataPath"));
+        assert_eq!((all.health, &all.reason), (Health::Degraded, &Reason::DataPath));
         assert!(all.message.contains("n1 (for 10s), n2 (for 20s)"), "{}", all.message);
         assert!(all.message.contains("2 more (for up to 70s)"), "{}", all.message);
         assert!(all.hint.contains("UDP 7002") && !all.hint.contains("DIRECT_ROUTING"));

@@ -28,12 +28,12 @@ struct News {
 }
 
 impl News {
-    fn new(stand: &LeaseStats, overlay: Vec<IpAddr>, mtu: u32) -> Self {
+    fn new(stats: &LeaseStats, overlay: Vec<IpAddr>, mtu: u32) -> Self {
         let small = |n: u64| u32::try_from(n).unwrap_or(u32::MAX);
         Self {
-            free4: small(stand.free4),
-            free6: small(stand.free6),
-            leases: small(stand.leases as u64),
+            free4: small(stats.free4),
+            free6: small(stats.free6),
+            leases: small(stats.leases as u64),
             overlay,
             mtu,
         }
@@ -77,7 +77,7 @@ pub async fn tell(
         leases.borrow_and_update();
         ledgers.borrow_and_update();
         let own = ipam.addresses(&http_key(names::EXPOSE_ID));
-        let now = News::new(&ipam.stand(), own, mtu());
+        let now = News::new(&ipam.stats(), own, mtu());
         let turn = told_at.elapsed() >= pause(net.view().members.len());
         if now.is_urgent(told.as_ref()) || (turn && told.as_ref() != Some(&now)) {
             told_at = Instant::now();

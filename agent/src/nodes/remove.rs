@@ -10,8 +10,7 @@ use weft_proto::id::NodeId;
 use weft_proto::ledger::{Op, Outcome};
 
 use crate::daemon::App;
-use weft_cluster::leases::BackendError;
-use weft_cluster::leases::Leaving;
+use weft_cluster::leases::{BackendError, Leaving};
 use weft_host::files;
 use weft_host::rate_limit::LogSampler;
 use weft_mesh::net::{MeshView, PeerNet};

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use weft_proto::api::{Condition, EncryptionStatus, MemberStatus};
+use weft_proto::api::{Condition, EncryptionStatus, MemberStatus, Reason};
 use weft_proto::id::NodeId;
 use weft_proto::names::{OVERHEAD4, OVERHEAD6, PROBE_PORT, VXLAN, WIREGUARD};
 
@@ -220,7 +220,7 @@ pub(crate) async fn follow(app: Arc<App>) {
             let tried = |node: &NodeId| told.unused.contains(node) && lost.contains_key(node);
             let spared = |node: &NodeId| told.live.contains(node) || tried(node);
             clear.note(&known.peers, &view, spared, Instant::now());
-            app.condition("PeerUnencrypted", app.unencrypted(&clear, &told));
+            app.condition(Reason::PeerUnencrypted, app.unencrypted(&clear, &told));
         }
         let _ = tokio::time::timeout(LOOK, pauses.changed()).await;
     }
@@ -270,7 +270,7 @@ fn unencrypted(
              {vxlan_port} on {WIREGUARD}"
         ));
     }
-    Some(condition("PeerUnencrypted", message, &hints.join("; ")))
+    Some(condition(Reason::PeerUnencrypted, message, &hints.join("; ")))
 }
 
 /// Marks the members that have an encrypted tunnel, and counts them.

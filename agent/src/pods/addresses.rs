@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use ipnet::IpNet;
 use weft_ipam::ledger::Ledger;
+use weft_proto::Family;
 use weft_proto::api::{ConsensusStatus, FamilyStatus, IpamStatus, OwnerStatus};
 use weft_proto::id::NodeId;
 
@@ -14,22 +15,27 @@ use weft_mesh::net::MeshView;
 /// Addresses of a family that nobody owns and anybody can have, and those that rest, at `now_ms`.
 /// The ledger's own time is that of its last command: on a quiet cluster, quarantines
 /// would never be over in it.
-fn unheld(ledger: &Ledger, ipv6: bool, now_ms: u64) -> (u128, u128) {
-    let over = ledger.rested(ipv6, now_ms);
-    (ledger.unowned(ipv6).saturating_add(over), ledger.quarantined(ipv6).saturating_sub(over))
+fn unheld(ledger: &Ledger, family: Family, now_ms: u64) -> (u128, u128) {
+    let over = ledger.rested(family, now_ms);
+    (ledger.unowned(family).saturating_add(over), ledger.quarantined(family).saturating_sub(over))
 }
 
-fn is_ipv6(net: &IpNet) -> bool {
-    matches!(net, IpNet::V6(_))
-}
-
-fn family(ledger: &Ledger, ranges: &[IpNet], stand: &LeaseStats, ipv6: bool) -> FamilyStatus {
+fn status_of(
+    family: Family,
+    ledger: &Ledger,
+    ranges: &[IpNet],
+    stats: &LeaseStats,
+) -> FamilyStatus {
     let clamp = |n: u128| u64::try_from(n).unwrap_or(u64::MAX);
-    let usable = ranges.iter().filter(|range| is_ipv6(range) == ipv6).map(weft_ipam::usable);
-    let (unowned, resting) = unheld(ledger, ipv6, now_ms());
+    let usable =
+        ranges.iter().filter(|range| Family::of_net(range) == family).map(weft_ipam::usable);
+    let (unowned, resting) = unheld(ledger, family, now_ms());
     FamilyStatus {
         usable: clamp(usable.fold(0, u128::saturating_add)),
-        owned: if ipv6 { stand.owned6 } else { stand.owned4 },
+        owned: match family {
+            Family::V4 => stats.owned4,
+            Family::V6 => stats.owned6,
+        },
         unowned: clamp(unowned),
         quarantined: clamp(resting),
     }
@@ -41,20 +47,21 @@ pub(crate) fn ipam_status(
     configured: &[IpNet],
     ledger: &Ledger,
     view: &MeshView,
-    stand: &LeaseStats,
+    stats: &LeaseStats,
     consensus: &ConsensusStatus,
 ) -> IpamStatus {
     let ranges = if ledger.ranges().is_empty() { configured } else { ledger.ranges() };
     // The family that the numbers are of.
-    let only_ipv6 = ranges.iter().all(is_ipv6);
-    let main = family(ledger, ranges, stand, only_ipv6);
-    let both = !only_ipv6 && ranges.iter().any(is_ipv6);
-    let ipv6 = both.then(|| family(ledger, ranges, stand, true));
+    let has = |family| ranges.iter().any(|range| Family::of_net(range) == family);
+    let counted = if has(Family::V4) { Family::V4 } else { Family::V6 };
+    let main = status_of(counted, ledger, ranges, stats);
+    let both = has(Family::V4) && has(Family::V6);
+    let ipv6 = both.then(|| status_of(Family::V6, ledger, ranges, stats));
     let mut blocks: BTreeMap<NodeId, (usize, u64)> = BTreeMap::new();
     for block in ledger.blocks() {
         let (count, addresses) = blocks.entry(block.owner).or_default();
         *count += 1;
-        if is_ipv6(&block.prefix) == only_ipv6 {
+        if Family::of_net(&block.prefix) == counted {
             let size = 1u64.checked_shl(host_bits(&block.prefix)).unwrap_or(u64::MAX);
             *addresses = addresses.saturating_add(size);
         }
@@ -69,7 +76,7 @@ pub(crate) fn ipam_status(
             addresses: *addresses,
             blocks: *count,
             leases: if *node == me {
-                u32::try_from(stand.leases).unwrap_or(u32::MAX)
+                u32::try_from(stats.leases).unwrap_or(u32::MAX)
             } else {
                 view.members.get(node).map_or(0, |m| m.record.leases)
             },
@@ -81,7 +88,7 @@ pub(crate) fn ipam_status(
         let known = consensus.voters.iter().filter(|v| v.alive).count();
         let quorum = consensus.voters.len() / 2 + 1;
         format!("awaiting consensus (quorum: {quorum}, known: {known})")
-    } else if stand.waiting.is_empty() {
+    } else if stats.waiting.is_empty() {
         "ready".to_owned()
     } else if blocks.keys().filter(|node| **node != me).all(|node| !view.is_alive(*node))
         && used_up
@@ -97,8 +104,8 @@ pub(crate) fn ipam_status(
         usable: main.usable,
         blocks: ledger.blocks_of(me).map(|b| b.prefix).collect(),
         owned: main.owned,
-        leases: stand.leases,
-        waiting: stand.waiting.clone(),
+        leases: stats.leases,
+        waiting: stats.waiting.clone(),
         owners,
         unowned: main.unowned,
         quarantined: main.quarantined,
@@ -133,12 +140,12 @@ mod tests {
             Op::Acquire { node: ME, ipv6: false, count: 1 },
             Op::Evict { node: ME },
         ]);
-        assert_eq!(unheld(&ledger, false, 1_499), (248, 8));
-        assert_eq!(unheld(&ledger, false, 1_500), (256, 0));
+        assert_eq!(unheld(&ledger, Family::V4, 1_499), (248, 8));
+        assert_eq!(unheld(&ledger, Family::V4, 1_500), (256, 0));
         // Nobody has told the ledger.
-        assert_eq!(ledger.quarantined(false), 8);
+        assert_eq!(ledger.quarantined(Family::V4), 8);
         // A clock that is behind takes nothing back.
-        assert_eq!(unheld(&ledger, false, 0), (248, 8));
+        assert_eq!(unheld(&ledger, Family::V4, 0), (248, 8));
     }
 
     #[test]
@@ -152,10 +159,10 @@ mod tests {
             Op::Acquire { node: ME, ipv6: true, count: 1 },
             Op::Acquire { node: gone, ipv6: false, count: 256 },
         ]);
-        let stand =
+        let stats =
             LeaseStats { waiting: vec!["a/eth0".into()], owned6: 64, ..LeaseStats::default() };
         let (view, consensus) = (MeshView::default(), ConsensusStatus::default());
-        let ipam = ipam_status(ME, &[], &ledger, &view, &stand, &consensus);
+        let ipam = ipam_status(ME, &[], &ledger, &view, &stats, &consensus);
         assert_eq!((ipam.usable, ipam.owned, ipam.unowned), (14, 0, 0));
         assert_eq!(ipam.ipv6.map(|ipv6| (ipv6.owned, ipv6.unowned)), Some((64, u64::MAX)));
         assert!(ipam.state.starts_with("all IP ranges owned by unreachable"), "{}", ipam.state);

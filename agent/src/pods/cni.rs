@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::statvfs::{FsFlags, statvfs};
 use serde_json::Value;
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Health, Reason};
 
 use super::conflist::{self, Merged};
 use super::sweep;
@@ -20,6 +20,9 @@ use weft_host::files;
 
 /// Name of the configuration file; sorts before most others.
 pub(crate) const CONFLIST: &str = "10-weft.conflist";
+/// A link to it that comes before the files of others: while a network is there that writes its own
+/// again and again.
+pub(crate) const FIRST: &str = "00-weft.conflist";
 /// Where a list goes that no runtime can use; none reads a file of this name.
 const UNUSABLE: &str = "10-weft.conflist.bad";
 /// Name of the plugin binary.
@@ -100,7 +103,7 @@ impl InTheWay {
         let path = path.display();
         Some(Condition::new(
             Health::Degraded,
-            "CniDamaged",
+            Reason::CniDamaged,
             format!(
                 "{path}: {why}; runtimes that add this file to weft's network (libcni 1.3 or later, as \
                  in containerd 2.1) start no pod"
@@ -241,6 +244,7 @@ pub(crate) fn uninstall(config: &Config) -> Cleaned {
     let lent = config.cni_bin_dir.as_ref().map(|d| d.join(LOOPBACK));
     let files = [
         lent.filter(|path| fs::read_link(path).is_ok_and(|to| to == Path::new(PLUGIN))),
+        config.cni_conf_dir.as_ref().map(|d| d.join(FIRST)),
         config.cni_conf_dir.as_ref().map(|d| d.join(CONFLIST)),
         config.cni_conf_dir.as_ref().map(|d| d.join(UNUSABLE)),
         config.cni_bin_dir.as_ref().map(|d| d.join(PLUGIN)),

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use weft_proto::cni::{OLDEST_VERSION, SpecVersion};
 
 use super::cni::PLUGIN;
+use weft_config::saved;
 
 /// Directory beside the list, named after the network, whose plugins libcni appends from 1.3 on.
 const APPENDED: &str = "weft";
@@ -56,19 +57,18 @@ fn read(text: &[u8]) -> (Value, Option<String>) {
     if let Ok(value) = serde_json::from_slice(text) {
         return (value, None);
     }
-    // A byte-order mark says which encoding it is.
-    let (decoded, encoding, broken) = encoding_rs::UTF_8.decode(text);
-    let error = match serde_json::from_str(&decoded) {
-        Ok(value) if broken => return (value, Some("it is not text in UTF-8".to_owned())),
+    let saved = saved::read(text);
+    let error = match serde_json::from_str(&saved.text) {
+        Ok(value) if saved.broken => return (value, Some("it is not text in UTF-8".to_owned())),
         Ok(value) => {
-            let why = format!("it begins with a byte-order mark of {}", encoding.name());
+            let why = format!("it begins with a byte-order mark of {}", saved.encoding);
             return (value, Some(why));
         }
         Err(error) => error,
     };
     // No text of JSON goes over several lines, so none begins with the end of one.
     let comment = |line: &&str| !line.trim_start().starts_with('#');
-    let bare = decoded.lines().filter(comment).collect::<Vec<_>>().join("\n");
+    let bare = saved.text.lines().filter(comment).collect::<Vec<_>>().join("\n");
     let tree = jsonc_parser::parse_to_ast(&bare, &Default::default(), &Default::default());
     let value = tree.ok().and_then(|tree| Some(tree.value?.into())).unwrap_or_default();
     (value, Some(format!("it is not JSON: {error}")))

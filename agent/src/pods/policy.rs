@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weft_ipam::ledger::Ledger;
+use weft_proto::Family;
 use weft_proto::api::LeaseInfo;
 use weft_proto::attachment::AttachmentKey;
 
 use crate::daemon::App;
-use weft_cluster::leases::BackendError;
 use weft_cluster::leases::journal::Found;
-use weft_cluster::leases::now_ms;
+use weft_cluster::leases::{BackendError, now_ms};
 use weft_config::Config;
 use weft_netlink::bypass::Bypass;
 use weft_policy::engine::{AdmitError, EngineHandle, PolicyConfig, PolicyError};
@@ -39,9 +39,12 @@ pub(crate) fn start(
         return Ok(None);
     }
     // The cluster's may be others: they come with the leases.
-    let of_family = |v6: bool| config.ranges.iter().any(|range| range.addr().is_ipv6() == v6);
-    let settings =
-        Settings { unknown: config.policy_unknown, ipv4: of_family(false), ipv6: of_family(true) };
+    let of_family = |family| config.ranges.iter().any(|range| Family::of_net(range) == family);
+    let settings = Settings {
+        unknown: config.policy_unknown,
+        ipv4: of_family(Family::V4),
+        ipv6: of_family(Family::V6),
+    };
     let config = PolicyConfig { settings, drop_established: config.policy_established_drop };
     EngineHandle::start(config, flows).map(Some)
 }
@@ -79,7 +82,7 @@ impl App {
             self.ipam.with_leases(|leases| {
                 // `grow` may have added one, of which a lease may have an address by now.
                 let families = self.families();
-                policy.families(families.contains(&false), families.contains(&true));
+                policy.families(families.contains(&Family::V4), families.contains(&Family::V6));
                 policy.local(leases.values().filter_map(local_pod).collect());
             });
         }

@@ -8,12 +8,10 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::ObjectReference;
-use weft_proto::api::{Condition, Health, PolicyStatus};
+use weft_proto::api::{Condition, Health, PolicyStatus, Reason};
 
-use crate::api::backend::PolicyQuestion;
 use crate::daemon::App;
 use crate::kubernetes::Wired;
-use crate::status::policy;
 use weft_cluster::leases::BackendError;
 use weft_kube::KubeError;
 use weft_kube::event_queue::{EventQueue, HOLD};
@@ -93,15 +91,15 @@ pub(crate) async fn tell(app: Arc<App>) {
         }
         told.retain(|_, (_, last)| now.duration_since(*last) < FORGET);
         let mut done = Vec::new();
-        for (policy, (tidings, _)) in &mut told {
-            tidings.repeat(wired.events.again());
+        for (policy, (queue, _)) in &mut told {
+            queue.repeat(wired.events.again());
             let conditions = problems.get(policy).map_or(&[][..], Vec::as_slice);
-            for tiding in tidings.due(conditions, HOLD, Instant::now()) {
-                match wired.events.emit(&reference(policy), &tiding).await {
+            for event in queue.due(conditions, HOLD, Instant::now()) {
+                match wired.events.emit(&reference(policy), &event).await {
                     // A policy that went with its namespace: nobody can be told any more.
                     Ok(()) | Err(KubeError::NotFound(_)) => {
-                        tidings.told(&tiding, Instant::now());
-                        if !tiding.warning {
+                        queue.told(&event, Instant::now());
+                        if !event.warning {
                             done.push(policy.clone());
                         }
                     }
@@ -118,7 +116,7 @@ fn by_policy(problems: Vec<Problem>) -> BTreeMap<PolicyRef, Vec<Condition>> {
     for problem in problems {
         let condition = Condition::new(
             Health::Degraded,
-            "PolicyProblem",
+            Reason::PolicyProblem,
             format!("{}: {}", problem.field, problem.what),
             problem.hint,
         );
@@ -171,35 +169,38 @@ impl App {
         let feed = self.feed_status();
         // After the feed: what it has handed over by now is waited for.
         let engine = self.policy.as_ref()?;
-        Some(policy::of(engine.report(), feed, engine.busy()))
+        Some(PolicyStatus {
+            remembered_ms: feed.remembered_ms,
+            busy: engine.busy(),
+            sources: feed.sources,
+            ..engine.report().status
+        })
     }
 
     pub(crate) fn feed_conditions(&self) -> Vec<Condition> {
-        let strays = |feed: &Feed| feed.strays(self.consensus.ledger().ranges());
-        let strays = self.feed.as_ref().and_then(strays);
-        self.feed_status().conditions.into_iter().chain(strays).collect()
+        let foreign_pods = |feed: &Feed| feed.foreign_pods(self.consensus.ledger().ranges());
+        let foreign_pods = self.feed.as_ref().and_then(foreign_pods);
+        self.feed_status().conditions.into_iter().chain(foreign_pods).collect()
     }
 
     pub(crate) async fn explain_policy(
         &self,
-        question: PolicyQuestion,
+        mut question: Question,
     ) -> Result<Explanation, BackendError> {
         let Some(engine) = &self.policy else {
             return Err(BackendError::NotFound(NO_POLICY.to_owned()));
         };
-        let PolicyQuestion { from, to, protocol, port } = question;
-        let service = match to {
+        let service = match question.to {
             End::Address(address) if !self.is_inside(address) => self.is_service(address).await,
             _ => Some(false),
         };
-        if let (End::Address(address), Some(true)) = (&to, service) {
+        if let (End::Address(address), Some(true)) = (&question.to, service) {
             let why = format!("{address} is the address of a service: {BEHIND}");
             return Err(BackendError::NotFound(why));
         }
         if let Some(feed) = &self.feed {
             feed.catch_up().await;
         }
-        let mut question = Question { from, to, protocol, port, one_node: false };
         let others = self.feed.as_ref().is_none_or(Feed::knows_others);
         let mut answer = explained(engine, &question, others).await?;
         // Which addresses the ends have, only the answer says.

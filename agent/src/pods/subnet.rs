@@ -8,12 +8,12 @@ use ipnet::IpNet;
 use tokio::time::Instant;
 use weft_ipam::is_reserved;
 use weft_ipam::ledger::Ledger;
+use weft_proto::Family;
 use weft_proto::id::NodeId;
 
 use crate::api::backend::Backend;
 use crate::daemon::App;
-use weft_cluster::leases::BackendError;
-use weft_cluster::leases::{Gate, LeaseFacts, http_key, now_ms};
+use weft_cluster::leases::{BackendError, Gate, LeaseFacts, http_key, now_ms};
 use weft_mesh::net::PeerNet;
 
 /// Blocks whose owners are asked, at most.
@@ -55,15 +55,15 @@ impl App {
     pub(crate) async fn allocate_any(
         &self,
         id: &str,
-        ipv6: bool,
+        family: Family,
         within: Option<IpNet>,
         patience: Duration,
     ) -> Result<IpAddr, BackendError> {
         if id == "_" {
-            return self.ipam.allocate_anyone(ipv6, within, patience).await;
+            return self.ipam.allocate_anyone(family, within, patience).await;
         }
         let (key, facts) = (http_key(id), LeaseFacts::default());
-        let answer = self.ipam.allocate(&key, ipv6, within, &facts, patience).await;
+        let answer = self.ipam.allocate(&key, family, within, &facts, patience).await;
         answer.map(|(address, _)| address)
     }
 
@@ -80,14 +80,14 @@ impl App {
         // Before, it is not known who owns what.
         self.prime(patience).await?;
         let _ = tokio::time::timeout(left(), self.wait_admitted()).await;
-        let ipv6 = subnet.addr().is_ipv6();
+        let family = Family::of_net(&subnet);
         let (mut tried, mut refused) = (Vec::new(), None);
         loop {
             // What this node owns in it has been looked at, whatever comes meanwhile.
             let ledger = self.consensus.ledger();
             self.ipam.follow(&ledger);
             // Any, not the very one that was got for it: others may ask at the same time.
-            let none = match self.allocate_any(id, ipv6, Some(subnet), Duration::ZERO).await {
+            let none = match self.allocate_any(id, family, Some(subnet), Duration::ZERO).await {
                 Err(BackendError::NotReady(why)) => why,
                 answer => return answer,
             };

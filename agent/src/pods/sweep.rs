@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
 use weft_ipam::ledger::Ledger;
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::id::NodeId;
 use weft_proto::ledger::{Op, Outcome, Refusal};
@@ -20,9 +20,8 @@ use weft_proto::names;
 use crate::api::Token;
 use crate::daemon::status::run_dir_unwritable;
 use crate::daemon::{App, disk_space};
-use weft_cluster::leases::BackendError;
 use weft_cluster::leases::journal::Found;
-use weft_cluster::leases::{Gate, IpamService, LeaseFacts, Registry, now_ms};
+use weft_cluster::leases::{BackendError, Gate, IpamService, LeaseFacts, Registry, now_ms};
 use weft_config::Config;
 use weft_dataplane::{DataplaneError, WiredPod};
 use weft_host::rate_limit::LogSampler;
@@ -104,8 +103,9 @@ async fn sweep(app: &App, token: &Token) {
         tokio::time::sleep(Duration::from_secs(10)).await;
         let trouble = keep_files(&app.config, token, &app.ipam);
         let trouble = trouble.or_else(|| disk_space::run_dir(&app.config.run_dir));
-        for reason in ["RunDirRemoved", "RunDirUnwritable"] {
-            app.condition(reason, trouble.clone().filter(|found| found.reason == reason));
+        for reason in [Reason::RunDirRemoved, Reason::RunDirUnwritable] {
+            let found = trouble.clone().filter(|found| found.reason == reason);
+            app.condition(reason, found);
         }
         if app.ipam.gate() == Gate::Open {
             // Without it the next start is more careful, no more.
@@ -155,7 +155,7 @@ fn keep_files(config: &Config, token: &Token, ipam: &IpamService) -> Option<Cond
 fn run_dir_removed(config: &Config) -> Condition {
     Condition::new(
         Health::Broken,
-        "RunDirRemoved",
+        Reason::RunDirRemoved,
         format!(
             "the host's directory behind {} (RUN_DIR) was removed: the plugin finds no agent there, so \
              no pod can start",
@@ -261,12 +261,12 @@ impl App {
         let condition = (!lost.is_empty()).then(|| {
             Condition::new(
                 Health::Degraded,
-                "ForeignLease",
+                Reason::ForeignLease,
                 format!("pods here use addresses this node no longer owns: {}", lost.join(", ")),
                 "restart these pods; they get new addresses",
             )
         });
-        self.condition("ForeignLease", condition);
+        self.condition(Reason::ForeignLease, condition);
     }
 }
 
@@ -284,7 +284,7 @@ pub async fn reclaim(
     }
     let mut lost = Vec::new();
     let mut now_ms = now_ms();
-    for (key, address) in ipam.stand().foreign {
+    for (key, address) in ipam.stats().foreign {
         match fate(&ledger, me, address, now_ms) {
             // The lease table is about to hear of it.
             Fate::Ours => continue,
@@ -343,11 +343,11 @@ mod tests {
         let open = fs::File::open(&dir).unwrap();
         fs::remove_dir_all(&dir).unwrap();
         fs::write(&dir, "").unwrap();
-        assert_eq!(told(&config).as_deref(), Some("RunDirUnwritable"));
+        assert_eq!(told(&config), Some(Reason::RunDirUnwritable));
         fs::remove_file(&dir).unwrap();
         // A way to a directory that is no more, as a mount is one.
         config.run_dir = format!("/proc/self/fd/{}", open.as_raw_fd()).into();
-        assert_eq!(told(&config).as_deref(), Some("RunDirRemoved"));
+        assert_eq!(told(&config), Some(Reason::RunDirRemoved));
     }
 
     #[test]

@@ -60,7 +60,7 @@ fn row(node: &NodeSummary) -> [String; 6] {
             0 => String::new(),
             more => format!(" (and {more} more)"),
         };
-        format!("{}{more}: {}", clean(&worst.reason), clean(&worst.message))
+        format!("{}{more}: {}", clean(worst.reason.as_str()), clean(&worst.message))
     });
     let told = |text: String| if node.answers { text } else { "-".to_owned() };
     [
@@ -77,7 +77,7 @@ fn row(node: &NodeSummary) -> [String; 6] {
 mod tests {
     use super::*;
 
-    use weft_proto::api::Condition;
+    use weft_proto::api::{Condition, Reason};
 
     fn node(name: &str, health: Health, conditions: Vec<Condition>) -> NodeSummary {
         NodeSummary {
@@ -91,7 +91,7 @@ mod tests {
         }
     }
 
-    fn condition(health: Health, reason: &str, message: &str) -> Condition {
+    fn condition(health: Health, reason: Reason, message: &str) -> Condition {
         Condition::new(health, reason, message, "")
     }
 
@@ -103,12 +103,16 @@ mod tests {
             "OK  1 node, all well\n\n  NODE  STATE  PODS  UP     VERSION  WHY\n  \
              n1    OK     3     1m30s  0.2.0\n"
         );
-        let path = condition(Health::Degraded, "DataPath", "packets to n3 are lost");
-        let full = condition(Health::Broken, "CniInstall", "no space left");
+        let path = condition(Health::Degraded, Reason::DataPath, "packets to n3 are lost");
+        let full = condition(Health::Broken, Reason::CniInstall, "no space left");
         let silent = NodeSummary {
             name: "n3".into(),
             health: Health::Degraded,
-            conditions: vec![condition(Health::Degraded, "AgentSilent", "it does not answer")],
+            conditions: vec![condition(
+                Health::Degraded,
+                Reason::AgentSilent,
+                "it does not answer",
+            )],
             ..NodeSummary::default()
         };
         let ill = ClusterStatus::new(vec![

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use weft_proto::api::Condition;
+use weft_proto::api::{Condition, Reason};
 
 use weft_host::rate_limit::alike;
 use weft_host::text::stamp;
@@ -22,7 +22,7 @@ const SETTLE: Duration = Duration::from_secs(120);
 /// One matter: a reason, with one of the things that it is about.
 #[derive(Debug, Clone, PartialEq)]
 struct Matter {
-    reason: String,
+    reason: Reason,
     /// One of [`Condition::about`], or the whole message where there is none.
     subject: String,
     since: Instant,
@@ -31,8 +31,8 @@ struct Matter {
 }
 
 /// A condition that only becomes another one as it lasts is the same matter.
-fn name(reason: &str) -> &str {
-    if reason == "PeerSilent" { "PeerDead" } else { reason }
+fn name(reason: &Reason) -> &Reason {
+    if *reason == Reason::PeerSilent { &Reason::PeerDead } else { reason }
 }
 
 /// All matters that hold, or did a moment ago.
@@ -51,7 +51,7 @@ pub(crate) struct Kept {
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct KeptMatter {
-    reason: String,
+    reason: Reason,
     subject: String,
     since_s: u64,
 }
@@ -77,9 +77,8 @@ impl History {
             } else {
                 let each = condition.about.iter().map(|subject| {
                     let matter = name(&condition.reason);
-                    let same = |known: &Matter| {
-                        (known.reason.as_str(), &known.subject) == (matter, subject)
-                    };
+                    let same =
+                        |known: &Matter| (&known.reason, &known.subject) == (matter, subject);
                     let at = self.0.iter().position(same);
                     self.hold(at, matter, subject, now, &mut held)
                 });
@@ -112,14 +111,14 @@ impl History {
     fn hold(
         &mut self,
         known: Option<usize>,
-        reason: &str,
+        reason: &Reason,
         subject: &str,
         now: Instant,
         held: &mut BTreeSet<usize>,
     ) -> Instant {
         let at = known.unwrap_or_else(|| {
             self.0.push(Matter {
-                reason: reason.to_owned(),
+                reason: reason.clone(),
                 subject: String::new(),
                 since: now,
                 over_at: None,
@@ -181,13 +180,13 @@ mod tests {
     /// 2026-02-24 11:55:03 UTC.
     const CLOCK: u64 = 1_771_934_103_000;
 
-    fn found(reason: &str, message: &str) -> Condition {
+    fn found(reason: Reason, message: &str) -> Condition {
         Condition::new(Health::Degraded, reason, message, "")
     }
 
     fn about(names: &[&str]) -> Condition {
         let message = format!("no answer from {}", names.join(", "));
-        found("PeerDead", &message).about(names.iter().copied())
+        found(Reason::PeerDead, &message).about(names.iter().copied())
     }
 
     struct Watch {
@@ -216,7 +215,7 @@ mod tests {
     #[test]
     fn a_condition_says_when_it_began() {
         let mut watch = Watch::new();
-        let mut all = [found("NoQuorum", "no voter answers")];
+        let mut all = [found(Reason::NoQuorum, "no voter answers")];
         let (begin, later) = (watch.at(0), watch.at(720));
         watch.history.date(&mut all, begin, CLOCK);
         assert_eq!(all[0].since.as_deref(), Some("2026-02-24T11:55:03Z"));
@@ -247,7 +246,7 @@ mod tests {
         assert_eq!(watch.ages(90, &[about(&["n4"])]), [30]);
         assert_eq!(watch.ages(100, &[about(&["n5"])]), [0]);
         // A node is noted first, and missed later.
-        let noted = Condition { reason: "PeerSilent".into(), ..about(&["n6"]) };
+        let noted = Condition { reason: Reason::PeerSilent, ..about(&["n6"]) };
         watch.ages(200, &[noted]);
         assert_eq!(watch.ages(215, &[about(&["n6"])]), [15]);
     }
@@ -255,11 +254,11 @@ mod tests {
     #[test]
     fn a_text_may_change() {
         let mut watch = Watch::new();
-        watch.ages(0, &[found("KubernetesAway", "connection refused")]);
-        assert_eq!(watch.ages(30, &[found("KubernetesAway", "timed out")]), [30]);
+        watch.ages(0, &[found(Reason::KubernetesAway, "connection refused")]);
+        assert_eq!(watch.ages(30, &[found(Reason::KubernetesAway, "timed out")]), [30]);
         // Several with one reason are told apart by their text.
         let route =
-            |net: &str| found("RouteOverlap", &format!("route {net} is in the way, 3 times"));
+            |net: &str| found(Reason::RouteOverlap, &format!("route {net} is in the way, 3 times"));
         let (first, second) = (route("10.32.0.0/26"), route("10.32.9.0/26"));
         watch.ages(40, std::slice::from_ref(&first));
         assert_eq!(watch.ages(50, &[second.clone(), first]), [0, 10]);

@@ -1,13 +1,13 @@
 //! Prometheus text: `weft_*`, Weave's names as aliases, and the process.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
 use weft_proto::api::{ConnectionStatus, FamilyStatus, Health, MemberStatus, Status};
 
 use super::text::families;
 use super::weave::{Encrypted, FASTDP, percent};
-use crate::api::{BUCKETS, HistogramSnapshot, StatsSnapshot};
+use crate::api::{BUCKETS, Histogram, StatsSnapshot};
 
 /// Most peers with samples of their own. Where there are more, these are some that are not well:
 /// every node telling of every other would make the square of the cluster.
@@ -122,6 +122,19 @@ impl Page {
         self.sample(name, &[], value);
     }
 
+    /// Samples that differ in one label.
+    pub(super) fn by<'a>(
+        &mut self,
+        (name, kind, help): (&str, &str, &str),
+        label: &str,
+        values: impl IntoIterator<Item = (&'a str, f64)>,
+    ) {
+        self.head(name, kind, help);
+        for (value, number) in values {
+            self.sample(name, &[(label, value)], number);
+        }
+    }
+
     pub(super) fn gauge(&mut self, name: &str, help: &str, value: f64) {
         self.one(name, "gauge", help, value);
     }
@@ -130,14 +143,14 @@ impl Page {
         self.one(name, "counter", help, value as f64);
     }
 
-    fn histogram(&mut self, name: &str, help: &str, values: &HistogramSnapshot) {
+    fn histogram(&mut self, name: &str, help: &str, values: &Histogram) {
         self.head(name, "histogram", help);
-        let total = values.cumulative.last().copied().unwrap_or(0);
+        let [.., total] = values.cumulative;
         for (bound, count) in BUCKETS.iter().zip(&values.cumulative) {
             self.sample(&format!("{name}_bucket"), &[("le", &bound.to_string())], *count as f64);
         }
         self.sample(&format!("{name}_bucket"), &[("le", "+Inf")], total as f64);
-        self.sample(&format!("{name}_sum"), &[], values.sum);
+        self.sample(&format!("{name}_sum"), &[], values.sum.as_secs_f64());
         self.sample(&format!("{name}_count"), &[], total as f64);
     }
 }
@@ -194,6 +207,10 @@ fn node(page: &mut Page, status: &Status) {
     }
 }
 
+fn counted(counters: &BTreeMap<String, u64>) -> impl Iterator<Item = (&str, f64)> {
+    counters.iter().map(|(name, count)| (name.as_str(), *count as f64))
+}
+
 fn is_large(status: &Status) -> bool {
     status.mesh.members.len() > PEERS
 }
@@ -201,16 +218,13 @@ fn is_large(status: &Status) -> bool {
 fn mesh(page: &mut Page, status: &Status) {
     let mesh = &status.mesh;
     page.gauge("weft_mesh_keyed", "1 if a cluster key is set.", flag(mesh.keyed));
-    page.head("weft_mesh_members", "gauge", "Other nodes, by state.");
-    for state in ["alive", "suspect", "dead"] {
-        let count = mesh.members.iter().filter(|m| m.state == state).count();
-        page.sample("weft_mesh_members", &[("state", state)], count as f64);
-    }
-    page.head("weft_mesh_connections", "gauge", "Connections to peers, by state.");
-    for state in ["established", "connecting", "retrying", "failed"] {
-        let count = mesh.connections.iter().filter(|c| c.state == state).count();
-        page.sample("weft_mesh_connections", &[("state", state)], count as f64);
-    }
+    let members = ["alive", "suspect", "dead"]
+        .map(|state| (state, mesh.members.iter().filter(|m| m.state == state).count() as f64));
+    page.by(("weft_mesh_members", "gauge", "Other nodes, by state."), "state", members);
+    let connections = ["established", "connecting", "retrying", "failed"]
+        .map(|state| (state, mesh.connections.iter().filter(|c| c.state == state).count() as f64));
+    let head = ("weft_mesh_connections", "gauge", "Connections to peers, by state.");
+    page.by(head, "state", connections);
     page.head("weft_mesh_rtt_seconds", "gauge", "Round-trip time of the control plane, by peer.");
     let mut seen = BTreeSet::new();
     for c in mesh.connections.iter().filter(|c| c.is_established() && !is_large(status)) {
@@ -221,10 +235,8 @@ fn mesh(page: &mut Page, status: &Status) {
             page.sample("weft_mesh_rtt_seconds", &labels, us as f64 / 1e6);
         }
     }
-    page.head("weft_mesh_events_total", "counter", "What happened in the mesh, by kind.");
-    for (kind, count) in &mesh.counters {
-        page.sample("weft_mesh_events_total", &[("kind", kind)], *count as f64);
-    }
+    let head = ("weft_mesh_events_total", "counter", "What happened in the mesh, by kind.");
+    page.by(head, "kind", counted(&mesh.counters));
     let c = &status.consensus;
     page.gauge("weft_consensus_quorum", "1 if new blocks can be had.", flag(c.quorum));
     page.gauge("weft_consensus_term", "Term of the ledger's leader.", c.term as f64);
@@ -282,19 +294,11 @@ fn dataplane(page: &mut Page, status: &Status) {
 
 fn overlay(page: &mut Page, status: &Status) {
     let o = &status.overlay;
-    page.head(
-        "weft_overlay_probe_total",
-        "counter",
-        "Probes through the overlay, by what became of them.",
-    );
-    for (result, count) in &o.counters {
-        page.sample("weft_overlay_probe_total", &[("result", result)], *count as f64);
-    }
-    page.head("weft_overlay_probe_peers", "gauge", "Peers by what their probes say.");
+    let help = "Probes through the overlay, by what became of them.";
+    page.by(("weft_overlay_probe_total", "counter", help), "result", counted(&o.counters));
     let states = [("ok", o.peers_ok), ("lost", o.peers_lost), ("large_lost", o.peers_large_lost)];
-    for (state, count) in states {
-        page.sample("weft_overlay_probe_peers", &[("state", state)], count as f64);
-    }
+    let head = ("weft_overlay_probe_peers", "gauge", "Peers by what their probes say.");
+    page.by(head, "state", states.map(|(state, count)| (state, count as f64)));
     let help = "1 if probes of a peer come back; among many peers, only 0.";
     page.head("weft_overlay_probe_ok", "gauge", help);
     let named = |m: &&MemberStatus| !is_large(status) || m.overlay_ok == Some(false);
@@ -318,11 +322,9 @@ fn overlay(page: &mut Page, status: &Status) {
 
 fn encryption(page: &mut Page, status: &Status) {
     let Some(e) = &status.encryption else { return };
-    page.head("weft_encryption_peers", "gauge", "Peers by whether their tunnel is encrypted.");
-    let clear = e.peers.saturating_sub(e.encrypted);
-    for (state, count) in [("encrypted", e.encrypted), ("clear", clear)] {
-        page.sample("weft_encryption_peers", &[("state", state)], count as f64);
-    }
+    let states = [("encrypted", e.encrypted), ("clear", e.peers.saturating_sub(e.encrypted))];
+    let head = ("weft_encryption_peers", "gauge", "Peers by whether their tunnel is encrypted.");
+    page.by(head, "state", states.map(|(state, count)| (state, count as f64)));
 }
 
 fn endpoint(page: &mut Page, api: &StatsSnapshot) {
@@ -331,10 +333,8 @@ fn endpoint(page: &mut Page, api: &StatsSnapshot) {
         let labels = [("route", *route), ("method", *method), ("code", &code.to_string())];
         page.sample("weft_api_requests_total", &labels, *count as f64);
     }
-    page.head("weft_api_refused_total", "counter", "HTTP requests and connections turned away.");
-    for (reason, count) in &api.refused {
-        page.sample("weft_api_refused_total", &[("reason", reason)], *count as f64);
-    }
+    let head = ("weft_api_refused_total", "counter", "HTTP requests and connections turned away.");
+    page.by(head, "reason", api.refused.iter().map(|(reason, count)| (*reason, *count as f64)));
     page.gauge("weft_api_connections", "Open HTTP connections.", api.connections as f64);
     page.histogram("weft_cni_add_seconds", "Time of the agent's part of CNI ADD.", &api.add);
     page.histogram("weft_cni_del_seconds", "Time of the agent's part of CNI DEL.", &api.del);

@@ -15,6 +15,6 @@ pub(crate) use history::{History, Kept};
 pub use view::View;
 
 #[cfg(test)]
-pub(crate) mod sample;
-#[cfg(test)]
 pub(crate) mod tests;
+#[cfg(test)]
+pub(crate) use tests::sample;

@@ -2,67 +2,18 @@
 
 use std::fmt::Write;
 
-use weft_proto::api::{PolicyDirection, PolicyPod, PolicyProblem, PolicyStatus, PolicyTable};
+use weft_proto::api::{PolicyDirection, PolicyPod, PolicyStatus, PolicyTable};
 
 use super::metrics::{Page, flag};
 use super::screen::columns;
 use super::text::span;
 use weft_host::text::{clean, count, first_of, moment};
 use weft_policy::NO_POLICY;
-use weft_policy::engine::{Count, PodReport, PolicyReport};
-use weft_policy::feed::FeedStatus;
-use weft_policy::world::Isolation;
 
 /// Most pods shown; `-o json` shows all.
 const ROWS: usize = 200;
 /// Most policies named in a row.
 const NAMES: usize = 3;
-
-/// What engine and feed say, as one value.
-pub fn of(report: PolicyReport, feed: FeedStatus, busy: bool) -> PolicyStatus {
-    PolicyStatus {
-        synced: report.synced,
-        enforced: report.enforced,
-        remembered_ms: feed.remembered_ms,
-        busy,
-        pods: report.pods.into_iter().map(pod).collect(),
-        table: report.table,
-        refused_in: report.refused.ingress.packets,
-        refused_out: report.refused.egress.packets,
-        refused_ports: report.refused.ports,
-        refused_other: report.refused.other,
-        established_dropped: report.established.dropped,
-        sources: feed.sources,
-        problems: report
-            .problems
-            .into_iter()
-            .map(|p| PolicyProblem {
-                policy: p.policy.to_string(),
-                field: p.field,
-                what: p.what,
-                hint: p.hint,
-            })
-            .collect(),
-    }
-}
-
-fn pod(report: PodReport) -> PolicyPod {
-    let status = report.status;
-    let direction = |isolation: Isolation, restricted, refused: Count| PolicyDirection {
-        isolated: isolation.isolated,
-        restricted,
-        policies: isolation.policies.iter().map(ToString::to_string).collect(),
-        refused: refused.packets,
-    };
-    PolicyPod {
-        namespace: status.namespace.to_string(),
-        name: status.name.to_string(),
-        addresses: status.addresses,
-        missing: status.missing.map(|missing| format!("{missing:?}")),
-        ingress: direction(status.ingress, report.restricted_ingress, report.refused_ingress),
-        egress: direction(status.egress, report.restricted_egress, report.refused_egress),
-    }
-}
 
 /// One line for the screen of `agent status`.
 pub(super) fn line(policy: &PolicyStatus) -> String {
@@ -216,22 +167,17 @@ pub(super) fn metrics(page: &mut Page, policy: &PolicyStatus) {
         "1 if new pods are judged by what was known before the agent started.",
         flag(policy.remembered_ms.is_some()),
     );
-    page.head("weft_policy_pods", "gauge", "Pods of this node, by what restricts them.");
-    let (mut open, mut restricted, mut unknown) = (0_u32, 0_u32, 0_u32);
-    for pod in &policy.pods {
-        match pod {
-            PolicyPod { missing: Some(_), .. } => unknown += 1,
-            p if p.ingress.restricted || p.egress.restricted => restricted += 1,
-            _ => open += 1,
-        }
-    }
-    for (state, n) in [("open", open), ("restricted", restricted), ("unknown", unknown)] {
-        page.sample("weft_policy_pods", &[("state", state)], f64::from(n));
-    }
-    page.head("weft_policy_objects", "gauge", "Objects known from the API server, by kind.");
-    for source in &policy.sources {
-        page.sample("weft_policy_objects", &[("kind", &source.name)], source.objects as f64);
-    }
+    let state = |pod: &PolicyPod| match pod {
+        PolicyPod { missing: Some(_), .. } => "unknown",
+        p if p.ingress.restricted || p.egress.restricted => "restricted",
+        _ => "open",
+    };
+    let pods = ["open", "restricted", "unknown"]
+        .map(|name| (name, policy.pods.iter().filter(|pod| state(pod) == name).count() as f64));
+    let head = ("weft_policy_pods", "gauge", "Pods of this node, by what restricts them.");
+    page.by(head, "state", pods);
+    let head = ("weft_policy_objects", "gauge", "Objects known from the API server, by kind.");
+    page.by(head, "kind", policy.sources.iter().map(|s| (s.name.as_str(), s.objects as f64)));
     let failing = policy.sources.iter().filter(|s| s.failing_s.is_some()).count();
     page.gauge("weft_policy_sources_failing", "Kinds that cannot be followed.", failing as f64);
     page.gauge(
@@ -241,12 +187,10 @@ pub(super) fn metrics(page: &mut Page, policy: &PolicyStatus) {
     );
     let t = &policy.table;
     page.gauge("weft_policy_table_in_sync", "1 if the kernel holds all.", flag(t.in_sync));
-    page.head("weft_policy_table_objects", "gauge", "What the kernel holds, by kind.");
-    for (kind, n) in
-        [("set", t.sets), ("element", t.elements), ("chain", t.chains), ("address", t.subjects)]
-    {
-        page.sample("weft_policy_table_objects", &[("kind", kind)], n as f64);
-    }
+    let held =
+        [("set", t.sets), ("element", t.elements), ("chain", t.chains), ("address", t.subjects)];
+    let head = ("weft_policy_table_objects", "gauge", "What the kernel holds, by kind.");
+    page.by(head, "kind", held.map(|(kind, n)| (kind, n as f64)));
     page.counter("weft_policy_transactions_total", "Changes of the table.", t.transactions);
     page.counter("weft_policy_repairs_total", "Repairs of the table.", t.repairs);
     page.gauge(
@@ -254,14 +198,9 @@ pub(super) fn metrics(page: &mut Page, policy: &PolicyStatus) {
         "Time of the last change of the table.",
         t.last_us as f64 / 1e6,
     );
-    page.head(
-        "weft_policy_refused_packets_total",
-        "counter",
-        "Packets refused, by direction as the pod of this node sees it.",
-    );
-    for (direction, n) in [("ingress", policy.refused_in), ("egress", policy.refused_out)] {
-        page.sample("weft_policy_refused_packets_total", &[("direction", direction)], n as f64);
-    }
+    let help = "Packets refused, by direction as the pod of this node sees it.";
+    let refused = [("ingress", policy.refused_in as f64), ("egress", policy.refused_out as f64)];
+    page.by(("weft_policy_refused_packets_total", "counter", help), "direction", refused);
     page.counter(
         "weft_policy_established_dropped_total",
         "Established connections ended by a change of policy.",

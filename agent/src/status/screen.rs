@@ -5,7 +5,7 @@ use std::fmt::Write;
 use unicode_width::UnicodeWidthStr;
 use weft_proto::api::{
     Condition, ConsensusStatus, DataplaneStatus, Health, IpamStatus, KubernetesStatus,
-    MemberStatus, Status,
+    MemberStatus, Reason, Status,
 };
 
 use super::View;
@@ -79,7 +79,7 @@ pub fn render(status: &Status, view: impl Into<View>) -> String {
 pub fn condition(found: &Condition, view: View) -> String {
     let mark = if found.health == Health::Ok { "-" } else { "!" };
     let since = found.since_s.map(|s| format!(" (for {})", age(s))).unwrap_or_default();
-    let says = format!("{}{since}: {}", clean(&found.reason), clean(&found.message));
+    let says = format!("{}{since}: {}", clean(found.reason.as_str()), clean(&found.message));
     let mark = view.health(found.health, mark);
     let mut text = format!("  {mark} {}\n", view.wrap(&says, 4, 4));
     if !found.hint.is_empty() {
@@ -92,7 +92,7 @@ pub fn condition(found: &Condition, view: View) -> String {
 pub fn silent(why: &str) -> Condition {
     Condition::new(
         Health::Broken,
-        "AgentSilent",
+        Reason::AgentSilent,
         format!("{why}; pods that run keep their network, new ones cannot start here"),
         "see how it ended, and start it again. On Kubernetes: `kubectl -n kube-system get pod -l \
          name=weft -o wide`; without the API server: `crictl ps -a --name weft`; as a service: \

@@ -1,8 +1,12 @@
+pub(crate) mod sample;
+
 use std::collections::BTreeSet;
 
-use weft_proto::api::{Condition, EncryptionStatus, Health, MemberStatus, Readiness, Status};
+use weft_proto::api::{
+    Condition, EncryptionStatus, Health, MemberStatus, Readiness, Reason, Status,
+};
 
-use super::{View, metrics, report, sample, screen, weave};
+use super::{View, metrics, report, screen, weave};
 use crate::api::{ApiStats, StatsSnapshot};
 
 #[test]
@@ -90,7 +94,7 @@ fn a_terminal_gets_whole_words_and_commands_to_copy() {
     let note =
         "the pods' MTU is 8950 here, and down to 1450 on n3: larger packets to there may be lost";
     let hint = "give the devices the same MTU; see `ip link show type bridge` there, or on n3";
-    status.conditions.push(Condition::new(Health::Ok, "MtuDiffers", note, hint));
+    status.conditions.push(Condition::new(Health::Ok, Reason::MtuDiffers, note, hint));
     status.node.underlay = (1..=9).map(|n| [192, 0, 2, n].into()).collect();
     let text = screen::render(&status, View { colour: false, width: Some(80) });
     assert!(

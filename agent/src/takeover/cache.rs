@@ -23,7 +23,7 @@ pub(crate) struct Attached {
     pub(crate) pod: Option<String>,
     pub(crate) uid: Option<String>,
     pub(crate) addresses: Vec<IpAddr>,
-    /// The other end, on the node.
+    /// The other end, on the node. Empty if the plugin has not told it: then the next is not known, either.
     pub(crate) host_ifname: String,
     /// Of the pod's end.
     pub(crate) mac: [u8; 6],
@@ -61,11 +61,17 @@ pub(crate) fn parse(text: &[u8]) -> Option<Attached> {
     };
     let result = &file["result"];
     let interfaces = list(&result["interfaces"]);
-    let inside = interfaces
-        .iter()
-        .find(|link| link["name"] == key.ifname.as_str() && string(&link["sandbox"]).is_some())?;
-    // The bridge is listed as well, before the pod's two ends.
-    let mut outside = interfaces.iter().filter(|link| string(&link["sandbox"]).is_none()).rev();
+    let (host_ifname, mac) = if interfaces.is_empty() {
+        (String::new(), [0; 6])
+    } else {
+        let is_inside = |link: &&Value| {
+            link["name"] == key.ifname.as_str() && string(&link["sandbox"]).is_some()
+        };
+        let inside = interfaces.iter().find(is_inside)?;
+        // The bridge is listed as well, before the pod's two ends.
+        let mut outside = interfaces.iter().filter(|link| string(&link["sandbox"]).is_none()).rev();
+        (string(&outside.next()?["name"])?, parse_mac(inside["mac"].as_str()?)?)
+    };
     let addresses = list(&result["ips"]);
     let addresses = addresses.iter().filter_map(|ip| ip["address"].as_str()?.parse::<IpNet>().ok());
     let mappings = port_mappings(&list(&file["capabilityArgs"]["portMappings"]));
@@ -74,8 +80,8 @@ pub(crate) fn parse(text: &[u8]) -> Option<Attached> {
             .map(|name| format!("{}/{name}", arg("K8S_POD_NAMESPACE").unwrap_or_default())),
         uid: arg("K8S_POD_UID"),
         addresses: addresses.map(|net| net.addr()).collect(),
-        host_ifname: string(&outside.next()?["name"])?,
-        mac: parse_mac(inside["mac"].as_str()?)?,
+        host_ifname,
+        mac,
         port_mappings: mappings.ok()?,
         key,
     })
@@ -151,5 +157,9 @@ mod tests {
         assert_eq!(with("/result/interfaces", json!([{"name": "eth0", "sandbox": "x"}])), None);
         assert_eq!(with("/result/interfaces/2/mac", json!("5a")), None);
         assert_eq!(parse(b"{"), None);
+        // As of Weave Net.
+        let addresses_only =
+            with("/result", json!({"ips": [{"address": "10.32.0.5/12"}]})).unwrap();
+        assert_eq!((addresses_only.host_ifname.as_str(), addresses_only.addresses.len()), ("", 1));
     }
 }

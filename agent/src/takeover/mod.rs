@@ -6,34 +6,45 @@
 //! to follow.
 
 mod cache;
+mod conditions;
+mod networks;
+mod report;
+pub(crate) mod steering;
 mod survey;
 pub(crate) mod undo;
+pub(crate) mod waiting;
+mod weave;
+pub(crate) mod wish;
 
-use std::collections::BTreeSet;
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use ipnet::{IpNet, Ipv4Net};
+pub(crate) use report::report;
 use serde::{Deserialize, Serialize};
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Reason};
 use weft_proto::names;
 use weft_proto::settings::{EncryptionMode, Takeover};
 
 use crate::daemon::App;
+use crate::daemon::range::check_beside;
 use crate::pods::cni;
+use conditions::{blocked, blocks_missing, clash, half_way, waiting};
+use networks::Kind;
 use survey::{Network, Plan};
-use weft_cluster::leases::{LeaseFacts, http_key};
+use weft_cluster::leases::{BackendError, LeaseFacts, http_key};
 use weft_config::Config;
-use weft_dataplane::takeover::{Bridge, Predecessor, bridge_named, end_host_ports, part_by_tunnel};
+use weft_dataplane::takeover::{Bridge, Predecessor, end_host_ports};
 use weft_host::files;
 
 /// In `STATE_DIR`: what was there before weft, as long as something of it is left.
 const RECORD: &str = "takeover.json";
-const UNSUPPORTED: &str =
-    "weft can only take over pods of flannel: docs/install.md, \"Replace another network\"";
+const UNSUPPORTED: &str = "weft can only take over pods of flannel and Weave Net, wired in the usual \
+     way: docs/install.md, \"Replace another network\"";
 /// Between two tries to get this node's part of the pod network.
 const AGAIN: Duration = Duration::from_secs(1);
 /// How long the voters may take.
@@ -49,9 +60,15 @@ pub(crate) struct Record {
     bridge: String,
     /// The bridge's address, with the length of this node's part of the pod network.
     pub(crate) gateway: IpNet,
+    /// This node's part of the pod network, if that length does not say it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    parts: Vec<IpNet>,
     /// The pods go back, and other nodes know it.
     #[serde(default)]
     undo: bool,
+    /// That network's agent has yet to hear who has which address.
+    #[serde(default)]
+    untold: bool,
 }
 
 impl Record {
@@ -63,11 +80,21 @@ impl Record {
 
     /// What the data plane must not take for a mistake.
     pub(crate) fn predecessor(&self) -> Predecessor {
-        Predecessor {
-            bridge: self.bridge.clone(),
-            tunnels: self.plugin.clone(),
-            subnet_len: self.gateway.prefix_len(),
-        }
+        self.kind().predecessor(&self.bridge, Some(self.gateway))
+    }
+
+    /// Its agents may have this port until they are removed.
+    pub(crate) fn may_have(&self, port: u16) -> bool {
+        self.kind().may_have(port)
+    }
+
+    fn kind(&self) -> Kind {
+        Kind::of(&self.plugin).unwrap_or(Kind::Flannel)
+    }
+
+    /// This node's part of the pod network.
+    fn parts(&self) -> Vec<IpNet> {
+        if self.parts.is_empty() { vec![self.gateway.trunc()] } else { self.parts.clone() }
     }
 }
 
@@ -94,10 +121,10 @@ pub(crate) fn begin(config: &Config) -> Result<Option<Record>> {
         return Ok(None);
     }
     let Some(network) = network(config) else { return Ok(None) };
-    let Some(name) = &network.bridge else {
+    let Some((kind, name)) = network.supported() else {
         return Err(blocked(&network, &[UNSUPPORTED.to_owned()]));
     };
-    let plan = look(config, name, &on_node(name, &network.plugin)?);
+    let plan = examine(config, kind, name)?;
     if !plan.obstacles.is_empty() {
         return Err(blocked(&network, &plan.obstacles));
     }
@@ -105,8 +132,12 @@ pub(crate) fn begin(config: &Config) -> Result<Option<Record>> {
         return Err(Blocked(waiting(&network, &plan)).into());
     }
     let Some(gateway) = plan.gateway else { return Ok(None) };
+    if let Err(error) = kind.reserve(&plan) {
+        return Err(blocked(&network, &[format!("{error:#}")]));
+    }
+    let (bridge, parts) = (name.to_owned(), plan.parts);
     let Network { file, plugin, .. } = network;
-    let record = Record { plugin, file, bridge: name.clone(), gateway, undo: false };
+    let record = Record { plugin, file, bridge, gateway, parts, undo: false, untold: false };
     record.write(config)?;
     tracing::info!(
         pods = plan.pods.len(),
@@ -114,64 +145,6 @@ pub(crate) fn begin(config: &Config) -> Result<Option<Record>> {
         record.plugin
     );
     Ok(Some(record))
-}
-
-/// What `agent takeover` says.
-#[derive(Debug, Default, Serialize)]
-pub(crate) struct Report {
-    /// The other network's plugin, if there is one.
-    network: Option<String>,
-    /// `namespace/name` and addresses of the pods that would be weft's.
-    pods: Vec<String>,
-    /// What stands in the way.
-    pub(crate) obstacles: Vec<String>,
-}
-
-impl std::fmt::Display for Report {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Some(network) = &self.network else {
-            return f.write_str("no other network has pods here: there is nothing to take over\n");
-        };
-        writeln!(
-            f,
-            "{network} is this node's network; weft would take over {} pods:",
-            self.pods.len()
-        )?;
-        self.pods.iter().try_for_each(|pod| writeln!(f, "  {pod}"))?;
-        self.obstacles.iter().try_for_each(|why| writeln!(f, "in the way: {why}"))
-    }
-}
-
-/// What would happen on this node.
-pub(crate) fn report(config: &Config) -> Result<Report> {
-    let network = match record(config) {
-        Some(record) => Some((record.plugin, Some(record.bridge))),
-        None => network(config).map(|found| (found.plugin, found.bridge)),
-    };
-    let Some((plugin, bridge)) = network else { return Ok(Report::default()) };
-    let Some(name) = bridge else {
-        let obstacles = vec![UNSUPPORTED.to_owned()];
-        return Ok(Report { network: Some(plugin), pods: Vec::new(), obstacles });
-    };
-    let plan = look(config, &name, &on_node(&name, &plugin)?);
-    let pods = plan.pods.into_iter().map(|pod| {
-        let addresses: Vec<String> = pod.alias.addresses.iter().map(ToString::to_string).collect();
-        format!(
-            "{} {}",
-            pod.alias.pod.unwrap_or_else(|| pod.alias.key.to_string()),
-            addresses.join(" ")
-        )
-    });
-    Ok(Report { network: Some(plugin), pods: pods.collect(), obstacles: plan.obstacles })
-}
-
-/// The bridge of another network, or what is known before its first pod.
-fn on_node(name: &str, plugin: &str) -> Result<Bridge> {
-    if let Some(bridge) = bridge_named(name)? {
-        return Ok(bridge);
-    }
-    let addresses = part_by_tunnel(plugin)?.into_iter().collect();
-    Ok(Bridge { addresses, ports: BTreeSet::new() })
 }
 
 /// The network that runtimes use on this node, if it is not weft: they take the first file by name.
@@ -188,8 +161,20 @@ fn network(config: &Config) -> Option<Network> {
     }))
 }
 
-fn look(config: &Config, name: &str, bridge: &Bridge) -> Plan {
-    let cache = cache::read(&config.cni_cache_dir).unwrap_or_default();
+/// What would happen, and all that is in the way.
+fn examine(config: &Config, kind: Kind, name: &str) -> Result<Plan> {
+    let mut plan = look(config, kind, name, &kind.on_node(name)?)?;
+    kind.judge(config, &mut plan);
+    if plan.obstacles.is_empty() {
+        let beside = check_beside(config, Some(&kind.predecessor(name, plan.gateway)));
+        plan.obstacles.extend(beside.err().map(|why| format!("{why:#}")));
+    }
+    Ok(plan)
+}
+
+fn look(config: &Config, kind: Kind, name: &str, bridge: &Bridge) -> Result<Plan> {
+    let mut cache = cache::read(&config.cni_cache_dir).unwrap_or_default();
+    kind.complete(&mut cache, bridge)?;
     let mut plan = survey::plan(name, bridge, &cache, &config.ranges);
     if config.encryption != EncryptionMode::Off {
         plan.obstacles.push(
@@ -198,67 +183,54 @@ fn look(config: &Config, name: &str, bridge: &Bridge) -> Plan {
                 .to_owned(),
         );
     }
-    plan
-}
-
-fn half_way(record: &Record) -> Condition {
-    Condition::new(
-        Health::Ok,
-        "OldNetwork",
-        format!(
-            "this node has taken over the pods of {}, whose bridge and tunnels are still there",
-            record.plugin
-        ),
-        "when all nodes have changed over: docs/moving-in.md, \"Remove the old network\""
-            .to_owned(),
-    )
-}
-
-fn waiting(network: &Network, plan: &Plan) -> Condition {
-    Condition::new(
-        Health::Degraded,
-        "OldNetwork",
-        format!(
-            "{} is this node's network, and weft could take over its {} pods while they run; nothing \
-             was changed",
-            network.plugin,
-            plan.pods.len()
-        ),
-        "TAKEOVER=on does it, one node after another: docs/moving-in.md".to_owned(),
-    )
-}
-
-fn blocked(network: &Network, obstacles: &[String]) -> anyhow::Error {
-    Blocked(Condition::new(
-        Health::Broken,
-        "OldNetwork",
-        format!("{} is this node's network, and weft cannot take it over", network.plugin),
-        obstacles.join("; "),
-    ))
-    .into()
+    Ok(plan)
 }
 
 /// Takes over all pods, before this life touches anything else.
 pub(crate) async fn before_all(app: &Arc<App>) -> Result<()> {
     let Some(record) = app.before.clone() else { return Ok(()) };
-    // For pods that are taken over, these two are no hosts; the first is also that of a tunnel.
-    let subnet = record.gateway.trunc();
-    let ends = [subnet.network(), subnet.broadcast()];
-    app.ipam.adopt(&http_key(&record.plugin), &ends, &LeaseFacts::default())?;
+    if record.kind() == Kind::Flannel {
+        // For pods that are taken over, these two are no hosts; the first is also that of a tunnel.
+        let subnet = record.gateway.trunc();
+        let ends = [subnet.network(), subnet.broadcast()];
+        app.ipam.adopt(&http_key(&record.plugin), &ends, &LeaseFacts::default())?;
+    }
     let here = Arc::clone(app);
-    tokio::task::spawn_blocking(move || adopt(&here, &record)).await??;
-    Ok(())
+    let all = move || {
+        record.predecessor().answer_for_pods()?;
+        if adopt(&here, &record)? {
+            spare(&here, &record);
+        }
+        anyhow::Ok(())
+    };
+    tokio::task::spawn_blocking(all).await?
+}
+
+/// Keeps addresses for pods that the other network is attaching. The sweep frees those of which nothing
+/// comes.
+fn spare(app: &App, record: &Record) {
+    for (key, addresses) in record.kind().under_way(&record.parts) {
+        let host_ifname = names::host_ifname(&key.container_id, &key.ifname);
+        let facts = LeaseFacts { host_ifname, ..LeaseFacts::default() };
+        if app.ipam.lease(&key).is_none()
+            && let Err(error) = app.ipam.adopt(&key, &addresses, &facts)
+        {
+            tracing::debug!(%error, "the pod that had it is gone");
+        }
+    }
 }
 
 /// Takes over all pods that are still on the bridge: first their leases, which say that their addresses
 /// are in use, then their devices. True if there were any.
 pub(crate) fn adopt(app: &App, record: &Record) -> Result<bool> {
-    let Some(bridge) = bridge_named(&record.bridge)? else { return Ok(false) };
+    let before = record.predecessor();
+    let Some(bridge) = before.find()? else { return Ok(false) };
     if bridge.ports.is_empty() {
+        app.condition(Reason::TakeoverClash, None);
         return Ok(false);
     }
-    let plan = look(&app.config, &record.bridge, &bridge);
-    let mut taken = Vec::new();
+    let plan = look(&app.config, record.kind(), &record.bridge, &bridge)?;
+    let (mut taken, mut clashing) = (Vec::new(), Vec::new());
     for pod in plan.pods {
         let key = &pod.alias.key;
         let facts = LeaseFacts {
@@ -268,18 +240,26 @@ pub(crate) fn adopt(app: &App, record: &Record) -> Result<bool> {
             port_mappings: pod.port_mappings,
             network: None,
         };
-        app.ipam.adopt(key, &pod.alias.addresses, &facts)?;
-        taken.push(pod.alias);
+        match app.ipam.adopt(key, &pod.alias.addresses, &facts) {
+            Ok(()) => taken.push(pod.alias),
+            Err(BackendError::Conflict(why)) => {
+                clashing.push(format!("{} ({why})", facts.pod.unwrap_or_else(|| key.to_string())));
+            }
+            Err(error) => return Err(error.into()),
+        }
     }
-    weft_dataplane::takeover::adopt(&app.config.node_name, &taken)?;
+    app.condition(Reason::TakeoverClash, clashing.first().map(|pod| clash(pod, clashing.len())));
+    if taken.is_empty() {
+        return Ok(false);
+    }
+    weft_dataplane::takeover::adopt(&app.config.node_name, &taken, &before)?;
     tracing::info!(pods = taken.len(), "taken over from {}", record.plugin);
-    Ok(!taken.is_empty())
+    Ok(true)
 }
 
 /// Gets this node's part of the pod network. Nobody else may have any of it: not only pods are there,
 /// but other nodes lead to this one all that is for it.
 async fn claim(app: &App, record: &Record) {
-    let IpNet::V4(subnet) = record.gateway.trunc() else { return };
     loop {
         let ledger = app.consensus.ledger();
         let owned = |block: &Ipv4Net| {
@@ -287,8 +267,11 @@ async fn claim(app: &App, record: &Record) {
             ledger.owner_of(first.into()).is_some_and(|found| found.owner == app.me)
         };
         let range = ledger.ranges().iter().find(|range| range.contains(&record.gateway.addr()));
-        let length = range.map_or(subnet.prefix_len(), weft_ipam::block_len);
-        let blocks = subnet.subnets(length.max(subnet.prefix_len())).into_iter().flatten();
+        let blocks = record.parts().into_iter().flat_map(|part| {
+            let IpNet::V4(part) = part else { return Vec::new() };
+            let length = range.map_or(0, weft_ipam::block_len).max(part.prefix_len());
+            part.subnets(length).into_iter().flatten().collect()
+        });
         let missing: Vec<Ipv4Net> = blocks.filter(|block| !owned(block)).collect();
         if ledger.member(app.me).is_some() {
             let mut refused = None;
@@ -301,22 +284,13 @@ async fn claim(app: &App, record: &Record) {
                 }
             }
             let done = missing.is_empty();
-            app.condition("TakeoverUnfinished", refused.map(|why| blocks_missing(&why)));
+            app.condition(Reason::TakeoverUnfinished, refused.map(|why| blocks_missing(&why)));
             if done {
                 return;
             }
         }
         tokio::time::sleep(AGAIN).await;
     }
-}
-
-fn blocks_missing(why: &str) -> Condition {
-    Condition::new(
-        Health::Degraded,
-        "TakeoverUnfinished",
-        format!("this node does not have its whole part of the pod network yet: {why}"),
-        "weft tries again by itself; running pods are not affected",
-    )
 }
 
 /// Gets this node's part of the pod network, and no more: what nobody has may be that of a node that
@@ -331,7 +305,7 @@ pub(crate) async fn follow(app: Arc<App>, record: Record) {
     if app.config.takeover == Takeover::Finish {
         undo::finish(&app, &record).await;
     }
-    app.condition("OldNetwork", Some(half_way(&record)));
+    app.condition(Reason::OldNetwork, Some(half_way(&record)));
     loop {
         tokio::time::sleep(Duration::from_secs(5)).await;
         let (here, before) = (Arc::clone(&app), record.clone());
@@ -363,9 +337,16 @@ pub(crate) fn makes_pods(app: &App) -> bool {
     app.before.is_none() || app.config.takeover != Takeover::Undo
 }
 
-/// Takes the other network's configuration out of the runtimes' way; true if it was there.
+/// Takes the other network's configuration out of the runtimes' way; true if it was there. Its agent
+/// may write it again at any time, and pods that it makes get addresses that weft has given to others.
+/// So weft's comes first by name.
 pub(crate) fn set_aside(config: &Config, record: &Record) -> bool {
     let Some(dir) = &config.cni_conf_dir else { return false };
+    if let Err(error) = symlink(cni::CONFLIST, dir.join(cni::FIRST))
+        && error.kind() != std::io::ErrorKind::AlreadyExists
+    {
+        tracing::warn!("cannot make {} in {}: {error}", cni::FIRST, dir.display());
+    }
     let path = dir.join(&record.file);
     match fs::rename(&path, off(&path)) {
         Ok(()) => {

@@ -10,6 +10,7 @@ use weft_proto::ledger::list;
 use weft_proto::names::host_ifname;
 
 use super::cache::Attached;
+use super::networks::Kind;
 
 /// Names in a message; the rest is a number.
 const NAMED: usize = 5;
@@ -27,7 +28,14 @@ pub(crate) struct Network {
 
 /// Plugins of networks for whole clusters, whose pods nobody but they can have. A machine may have
 /// others, as for podman, which are in nobody's way.
-const OTHERS: [&str; 6] = ["antrea", "calico", "cilium-cni", "kube-router", "ptp", "weave-net"];
+const OTHERS: [&str; 5] = ["antrea", "calico", "cilium-cni", "kube-router", "ptp"];
+
+impl Network {
+    /// What weft needs to know to take it over, if it can.
+    pub(super) fn supported(&self) -> Option<(Kind, &str)> {
+        Kind::of(&self.plugin).zip(self.bridge.as_deref())
+    }
+}
 
 /// From the runtime's network configurations, with their names: it takes the first. Nothing if that
 /// leads to weft, or to no network of a cluster.
@@ -40,9 +48,9 @@ pub(crate) fn network(files: impl IntoIterator<Item = (String, Vec<u8>)>) -> Opt
         (!plugin.starts_with("multus")).then_some((file, plugin, first))
     });
     let (file, plugin, first) = parsed.into_iter().next()?;
-    let bridge = match plugin.as_str() {
-        "flannel" => Some(first["delegate"]["bridge"].as_str().unwrap_or("cni0").to_owned()),
-        other => OTHERS.contains(&other).then_some(None)?,
+    let bridge = match Kind::of(&plugin) {
+        Some(kind) => kind.bridge(&first),
+        None => OTHERS.contains(&plugin.as_str()).then_some(None)?,
     };
     Some(Network { file, plugin, bridge })
 }
@@ -61,6 +69,8 @@ pub(crate) struct Plan {
     /// pod network.
     pub(crate) gateway: Option<IpNet>,
     pub(crate) pods: Vec<Pod>,
+    /// This node's part, if the gateway's length does not say it.
+    pub(crate) parts: Vec<IpNet>,
     /// What stands in the way, with what helps.
     pub(crate) obstacles: Vec<String>,
 }
@@ -169,6 +179,11 @@ mod tests {
         let own = json!({"plugins": [{"type": "flannel", "delegate": {"bridge": "br-pods"}}]});
         assert_eq!(of(own).unwrap().bridge.as_deref(), Some("br-pods"));
         assert_eq!(of(json!({"type": "calico"})).unwrap().bridge, None);
+        let weave =
+            json!({"plugins": [{"name": "weave", "type": "weave-net", "hairpinMode": true}]});
+        assert_eq!(of(weave).unwrap().supported(), Some((Kind::Weave, "weave")));
+        let foreign = json!({"plugins": [{"type": "weave-net", "ipam": {"type": "host-local"}}]});
+        assert_eq!(of(foreign).unwrap().supported(), None);
         assert_eq!(of(json!({"plugins": [{"type": "bridge"}]})), None, "of podman");
         let weft = json!({"plugins": [{"type": "weft"}]});
         let later = json!({"type": "calico"});

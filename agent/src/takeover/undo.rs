@@ -1,18 +1,22 @@
 //! The ends of a takeover: back to the network before, or on without what is left of it.
 
 use std::fs;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use ipnet::IpNet;
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::Reason;
 use weft_proto::ledger::{Op, Outcome};
 
-use super::{AGAIN, PATIENCE, RECORD, Record, off};
+use super::conditions::{unfinished, untold};
+use super::{AGAIN, Blocked, PATIENCE, RECORD, Record, look, off};
 use crate::daemon::App;
 use crate::pods::cni;
 use weft_config::Config;
-use weft_dataplane::takeover::{bridge_named, give_back, leave, remove_predecessor};
+use weft_dataplane::takeover::{
+    give_back, is_there, leave, remove_direct_routes, remove_predecessor,
+};
 
 /// Other nodes hear that this one has no part of the pod network any more, and go by the tunnels of
 /// the network before.
@@ -27,31 +31,37 @@ pub(super) async fn run(app: &App, record: &Record) {
                 app.renew(format!("its pods go back to {}", record.plugin));
                 return std::future::pending().await;
             }
-            Err(error) => app.condition("TakeoverUnfinished", Some(unfinished(&error))),
+            Err(error) => app.condition(Reason::TakeoverUnfinished, Some(unfinished(&error))),
         }
         tokio::time::sleep(AGAIN).await;
     }
 }
 
-fn unfinished(error: &anyhow::Error) -> Condition {
-    Condition::new(
-        Health::Degraded,
-        "TakeoverUnfinished",
-        format!("what TAKEOVER says is not done yet: {error:#}"),
-        "weft tries again by itself; running pods keep their network".to_owned(),
-    )
-}
-
 async fn prepare(app: &App, record: &Record) -> Result<()> {
+    let (config, before, ipam) = (app.config.clone(), record.clone(), Arc::clone(&app.ipam));
+    let hand_back = move || {
+        let mut pods = weft_dataplane::attached()?;
+        // The device of a pod that is gone may still be there.
+        pods.retain(|pod| ipam.lease(&pod.key).is_some());
+        let told = before.kind().hand_back(before.gateway, &before.parts, &pods);
+        // Weave Net's agent does not start beside weft's routes. It gives none of weft's addresses to
+        // others before it is told.
+        if told.is_err() && !before.kind().answers(&config) {
+            return Ok(true);
+        }
+        told.map(|()| false)
+    };
+    let untold = tokio::task::spawn_blocking(hand_back).await??;
     // New pods first: they would be weft's, and stay.
     if let Some(dir) = &app.config.cni_conf_dir {
         let path = dir.join(&record.file);
         if off(&path).exists() {
             fs::rename(off(&path), &path).with_context(|| format!("{}", path.display()))?;
         }
-        let own = dir.join(cni::CONFLIST);
-        if own.exists() {
-            fs::remove_file(&own).with_context(|| format!("{}", own.display()))?;
+        for own in [cni::FIRST, cni::CONFLIST].map(|name| dir.join(name)) {
+            if own.symlink_metadata().is_ok() {
+                fs::remove_file(&own).with_context(|| format!("{}", own.display()))?;
+            }
         }
     }
     // Else it would claim back the blocks of living pods.
@@ -67,18 +77,32 @@ async fn prepare(app: &App, record: &Record) -> Result<()> {
             _ => tokio::time::sleep(HEARD).await,
         }
     }
-    Record { undo: true, ..record.clone() }.write(&app.config)
+    Record { undo: true, untold, ..record.clone() }.write(&app.config)
 }
 
 /// Puts the pods back on their bridge, and removes what else weft has in the kernel.
 pub(super) fn give_back_all(config: &Config, record: &Record) -> Result<()> {
     let mut pods = weft_dataplane::attached()?;
     pods.retain(|alias| alias.origin.is_some());
-    give_back(&config.node_name, &pods)?;
+    if !pods.is_empty() {
+        give_back(&config.node_name, &pods)?;
+    }
     leave()?;
+    if record.untold {
+        tell(config, record).map_err(|error| Blocked(untold(record, &error)))?;
+    }
     fs::remove_file(config.state_dir.join(RECORD))?;
     tracing::info!(pods = pods.len(), "given back to {}", record.plugin);
     Ok(())
+}
+
+/// Tells the agent of the network before what it could not hear earlier.
+fn tell(config: &Config, record: &Record) -> Result<()> {
+    let (kind, bridge) = (record.kind(), &record.bridge);
+    let plan = look(config, kind, bridge, &kind.on_node(bridge)?)?;
+    let mut pods = weft_dataplane::attached()?;
+    pods.extend(plan.pods.into_iter().map(|pod| pod.alias));
+    kind.hand_back(record.gateway, &record.parts, &pods)
 }
 
 /// Removes what is left of the network before, and starts the agent anew, as one of many that never had
@@ -94,19 +118,36 @@ pub(super) async fn finish(app: &App, record: &Record) {
                 app.renew(format!("{} is removed from this node", record.plugin));
                 return std::future::pending().await;
             }
-            Err(error) => app.condition("TakeoverUnfinished", Some(unfinished(&error))),
+            Err(error) => app.condition(Reason::TakeoverUnfinished, Some(unfinished(&error))),
         }
         tokio::time::sleep(AGAIN).await;
     }
 }
 
 fn remove(config: &Config, record: &Record) -> Result<()> {
-    if bridge_named(&record.bridge)?.is_some_and(|bridge| !bridge.ports.is_empty()) {
+    if record.predecessor().find()?.is_some_and(|bridge| !bridge.ports.is_empty()) {
         bail!("{} still has pods on {}", record.plugin, record.bridge);
     }
-    remove_predecessor(&record.predecessor())?;
+    if record.kind().answers(config) {
+        bail!("{} still runs on this node: delete its DaemonSet", record.plugin);
+    }
+    let before = record.predecessor();
+    remove_predecessor(&before)?;
+    if let Some(length) = before.subnet_len {
+        remove_direct_routes(&config.ranges, length)?;
+    }
+    // Its agent notices that at once.
+    std::thread::sleep(HEARD);
+    if is_there(&before)? {
+        bail!(
+            "{} still runs on this node, and makes its devices again: delete its DaemonSet",
+            record.plugin
+        );
+    }
     if let Some(dir) = &config.cni_conf_dir {
-        let _ = fs::remove_file(off(&dir.join(&record.file)));
+        for left in [off(&dir.join(&record.file)), dir.join(&record.file), dir.join(cni::FIRST)] {
+            let _ = fs::remove_file(left);
+        }
     }
     fs::remove_file(config.state_dir.join(RECORD))?;
     Ok(())

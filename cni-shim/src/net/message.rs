@@ -1,5 +1,4 @@
-//! The messages sent. Encoded here, since the typed packet crate would be an
-//! eighth of the binary for twenty kinds of message.
+//! The messages sent.
 
 use std::net::IpAddr;
 use std::os::fd::RawFd;
@@ -11,16 +10,10 @@ use nix::libc::{
     RTM_GETLINK, RTM_GETNEIGH, RTM_GETROUTE, RTM_NEWADDR, RTM_NEWLINK, RTM_NEWNEIGH, RTM_NEWQDISC,
     RTM_NEWROUTE, RTM_NEWRULE, RTM_SETLINK, RTN_LOCAL, RTN_UNICAST, TCA_KIND,
 };
-use weft_proto::names::{POD_CONF, POD_CONF_LOCALNET, POD_GROUP, RT_PROTOCOL};
-
-pub(crate) const CREATE: u16 = 0x400;
-pub(crate) const EXCLUSIVE: u16 = 0x200;
-pub(crate) const REPLACE: u16 = 0x100;
-pub(crate) const DUMP: u16 = 0x300;
-
-const AF_UNSPEC: u8 = 0;
-pub(super) const AF_INET: u8 = 2;
-pub(super) const AF_INET6: u8 = 10;
+use weft_netlink::codec::{AF_INET6, FRA_PRIORITY, FRA_PROTOCOL, FRA_TABLE, Writer};
+use weft_netlink::devconf::{self, IFLA_AF_SPEC, link_header};
+use weft_proto::Family;
+use weft_proto::names::{POD_GROUP, RT_PROTOCOL};
 
 const IFF_UP: u32 = 1;
 const IFLA_ADDRESS: u16 = 1;
@@ -29,9 +22,6 @@ const IFLA_MTU: u16 = 4;
 const IFLA_MASTER: u16 = 10;
 const IFLA_LINKINFO: u16 = 18;
 const IFLA_IFALIAS: u16 = 20;
-const IFLA_AF_SPEC: u16 = 26;
-const IFLA_INET_CONF: u16 = 1;
-const NLA_F_NESTED: u16 = 0x8000;
 const IFLA_INET6_ADDR_GEN_MODE: u16 = 8;
 const IN6_ADDR_GEN_MODE_NONE: u8 = 1;
 const IFLA_GROUP: u16 = 27;
@@ -63,138 +53,95 @@ const TC_H_CLSACT: u32 = 0xffff_fff1;
 const TC_H_INGRESS_MAJOR: u32 = 0xffff_0000;
 
 const FRA_SRC: u16 = 2;
-const FRA_PRIORITY: u16 = 6;
-const FRA_TABLE: u16 = 15;
-const FRA_PROTOCOL: u16 = 21;
 const FR_ACT_TO_TBL: u8 = 1;
 
 /// A message without its netlink header.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub(crate) struct Message {
     /// Type.
     pub kind: u16,
     /// Fixed part and attributes.
-    pub payload: Vec<u8>,
+    pub body: Writer,
 }
 
 impl Message {
-    fn attribute(mut self, kind: u16, value: &[u8]) -> Self {
-        attribute(&mut self.payload, kind, value);
+    pub(super) fn new(kind: u16, write: impl FnOnce(&mut Writer)) -> Self {
+        let mut body = Writer::default();
+        write(&mut body);
+        Self { kind, body }
+    }
+
+    /// With more attributes.
+    fn and(mut self, write: impl FnOnce(&mut Writer)) -> Self {
+        write(&mut self.body);
         self
     }
-
-    fn number(self, kind: u16, value: u32) -> Self {
-        self.attribute(kind, &value.to_ne_bytes())
-    }
-
-    fn text(self, kind: u16, value: &str) -> Self {
-        self.attribute(kind, &[value.as_bytes(), &[0]].concat())
-    }
-
-    fn address(self, kind: u16, value: IpAddr) -> Self {
-        match value {
-            IpAddr::V4(v4) => self.attribute(kind, &v4.octets()),
-            IpAddr::V6(v6) => self.attribute(kind, &v6.octets()),
-        }
-    }
-
-    /// The attributes of `nested` as one.
-    fn nested(self, kind: u16, nested: Self) -> Self {
-        let Self { payload, .. } = nested;
-        self.attribute(kind, &payload)
-    }
-
-    /// Of a host end: it is no port of anything, and the node routes what comes from it. A `mac` is
-    /// for one that has another: also with the same, the kernel would forget the link's neighbours.
-    pub(crate) fn routed(self, mac: Option<[u8; 6]>, host_ports: bool) -> Self {
-        let own = nest().number(POD_CONF_LOCALNET, u32::from(host_ports));
-        let conf = POD_CONF.iter().fold(own, |conf, (kind, value)| conf.number(*kind, *value));
-        // Linux 7.1 refuses these without the mark. Earlier ones do not look at it.
-        let inet = nest().nested(IFLA_INET_CONF | NLA_F_NESTED, conf);
-        let link = self
-            .number(IFLA_MASTER, 0)
-            .number(IFLA_GROUP, POD_GROUP)
-            .nested(IFLA_AF_SPEC, nest().nested(u16::from(AF_INET), inet));
-        match mac {
-            Some(mac) => link.attribute(IFLA_ADDRESS, &mac),
-            None => link,
-        }
-    }
-}
-
-/// Appends an attribute, padded as the next one needs it.
-pub(super) fn attribute(out: &mut Vec<u8>, kind: u16, value: &[u8]) {
-    let length = u16::try_from(4 + value.len()).unwrap_or(u16::MAX);
-    out.extend_from_slice(&length.to_ne_bytes());
-    out.extend_from_slice(&kind.to_ne_bytes());
-    out.extend_from_slice(value);
-    out.resize(out.len().next_multiple_of(4), 0);
-}
-
-/// Attributes only, to be nested.
-fn nest() -> Message {
-    Message { kind: 0, payload: Vec::new() }
 }
 
 pub(crate) fn family(address: IpAddr) -> u8 {
-    if address.is_ipv4() { AF_INET } else { AF_INET6 }
+    Family::of(address).number()
 }
 
 fn host_prefix(address: IpAddr) -> u8 {
-    if address.is_ipv4() { 32 } else { 128 }
+    Family::of(address).bits()
 }
 
-/// struct ifinfomsg.
-fn link(kind: u16, index: u32, up: bool) -> Message {
+fn set_link(index: u32, up: bool, write: impl FnOnce(&mut Writer)) -> Message {
     let flags = if up { IFF_UP } else { 0 };
-    let mut payload = vec![AF_UNSPEC, 0, 0, 0];
-    for word in [index, flags, flags] {
-        payload.extend_from_slice(&word.to_ne_bytes());
-    }
-    Message { kind, payload }
+    Message::new(RTM_SETLINK, |w| {
+        link_header(w, index, flags, flags);
+        write(w);
+    })
 }
 
 /// Looks a link up by name.
 pub(crate) fn get_link(name: &str) -> Message {
-    get_link_at(0).text(IFLA_IFNAME, name)
+    get_link_at(0).and(|w| w.attr_str(IFLA_IFNAME, name))
 }
 
 /// Looks a link up by index. Its counters, most of what there is to say, are left out.
 pub(crate) fn get_link_at(index: u32) -> Message {
-    link(RTM_GETLINK, index, false).number(IFLA_EXT_MASK, RTEXT_FILTER_SKIP_STATS)
+    Message::new(RTM_GETLINK, |w| {
+        link_header(w, index, 0, 0);
+        w.attr_u32(IFLA_EXT_MASK, RTEXT_FILTER_SKIP_STATS);
+    })
 }
 
 /// All addresses (a dump).
 pub(crate) fn get_addresses() -> Message {
-    Message { kind: RTM_GETADDR, payload: vec![0; 8] }
+    Message::new(RTM_GETADDR, |w| w.raw(&[0; 8]))
 }
 
 /// All routes of a family (a dump).
 pub(crate) fn get_routes(family: u8) -> Message {
-    route(RTM_GETROUTE, family, 0, 0, 0, 0)
+    Message::new(RTM_GETROUTE, |w| w.raw(&[family, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]))
 }
 
 /// The route that packets to `address` take, as it stands in the table.
 pub(crate) fn get_route(address: IpAddr) -> Message {
-    let (family, prefix) = (family(address), host_prefix(address));
-    route(RTM_GETROUTE, family, prefix, 0, 0, RTM_F_FIB_MATCH).address(RTA_DST, address)
+    Message::new(RTM_GETROUTE, |w| {
+        w.raw(&[family(address), host_prefix(address), 0, 0, 0, 0, 0, 0]);
+        w.raw(&RTM_F_FIB_MATCH.to_ne_bytes());
+        w.attr_ip(RTA_DST, address);
+    })
 }
 
 /// All neighbours (a dump).
 pub(crate) fn get_neighbours() -> Message {
-    neighbour(RTM_GETNEIGH, AF_UNSPEC, 0, 0)
+    Message::new(RTM_GETNEIGH, |w| w.raw(&[0; 12]))
 }
 
 /// One neighbour.
 pub(crate) fn get_neighbour(link: u32, address: IpAddr) -> Message {
-    neighbour(RTM_GETNEIGH, family(address), link, 0).address(NDA_DST, address)
+    neighbour(RTM_GETNEIGH, link, address, 0)
 }
 
 /// One queue each way, which is what a pair uses anyhow. Unasked the kernel makes one per
 /// processor, with its entries in sysfs, and takes all but one away again: two RCU grace
 /// periods, and the more work the more processors.
-fn one_queue(link: Message) -> Message {
-    link.number(IFLA_NUM_TX_QUEUES, 1).number(IFLA_NUM_RX_QUEUES, 1)
+fn one_queue(w: &mut Writer) {
+    w.attr_u32(IFLA_NUM_TX_QUEUES, 1);
+    w.attr_u32(IFLA_NUM_RX_QUEUES, 1);
 }
 
 /// The pair, its peer born where it will live. Both are down, and of no use yet.
@@ -208,19 +155,25 @@ pub(crate) fn new_pair(
     peer: &str,
     namespace: RawFd,
 ) -> Message {
+    let end = |w: &mut Writer, name: &str| {
+        link_header(w, 0, 0, 0);
+        one_queue(w);
+        w.attr_str(IFLA_IFNAME, name);
+        w.attr_u32(IFLA_MTU, mtu);
+    };
     // The peer cannot be created up (ENOTCONN: it has no other end yet).
-    let peer = one_queue(link(0, 0, false))
-        .text(IFLA_IFNAME, peer)
-        .number(IFLA_MTU, mtu)
-        .attribute(IFLA_NET_NS_FD, &namespace.to_ne_bytes());
-    let info = nest()
-        .text(IFLA_INFO_KIND, "veth")
-        .nested(IFLA_INFO_DATA, nest().nested(VETH_INFO_PEER, peer));
-    one_queue(link(RTM_NEWLINK, 0, false))
-        .text(IFLA_IFNAME, host)
-        .attribute(IFLA_ADDRESS, &mac)
-        .number(IFLA_MTU, mtu)
-        .nested(IFLA_LINKINFO, info)
+    let peer = |w: &mut Writer| {
+        end(w, peer);
+        w.attr(IFLA_NET_NS_FD, &namespace.to_ne_bytes());
+    };
+    Message::new(RTM_NEWLINK, |w| {
+        end(w, host);
+        w.attr(IFLA_ADDRESS, &mac);
+        w.nest(IFLA_LINKINFO, |w| {
+            w.attr_str(IFLA_INFO_KIND, "veth");
+            w.nest(IFLA_INFO_DATA, |w| w.nest(VETH_INFO_PEER, peer));
+        });
+    })
 }
 
 /// No IPv6 link-local address for the host end.
@@ -229,97 +182,129 @@ pub(crate) fn new_pair(
 /// three routes, a multicast group and an address, and the kernel goes through all pods' whenever
 /// a device changes its state.
 pub(crate) fn no_link_local(host: &str) -> Message {
-    let mode = nest().attribute(IFLA_INET6_ADDR_GEN_MODE, &[IN6_ADDR_GEN_MODE_NONE]);
-    link(RTM_SETLINK, 0, false)
-        .text(IFLA_IFNAME, host)
-        .nested(IFLA_AF_SPEC, nest().nested(u16::from(AF_INET6), mode))
+    set_link(0, false, |w| {
+        w.attr_str(IFLA_IFNAME, host);
+        w.nest(IFLA_AF_SPEC, |w| {
+            w.nest(AF_INET6.into(), |w| {
+                w.attr_u8(IFLA_INET6_ADDR_GEN_MODE, IN6_ADDR_GEN_MODE_NONE);
+            });
+        });
+    })
 }
 
-/// What the host end is known by, and its MTU. Not up yet: on a device that is up, each of these
-/// would be a change of its state, and told to all that listen.
-pub(crate) fn set_host_end(index: u32, alias: &str, mtu: u32) -> Message {
-    link(RTM_SETLINK, index, false)
-        .number(IFLA_MTU, mtu)
+/// What the host end is known by, and its MTU. It is no port of anything, and the node routes what
+/// comes from it. Not up yet: on a device that is up, each of these would be a change of its state,
+/// and told to all that listen.
+///
+/// A `mac` is for one that has another: also with the same, the kernel would forget the link's
+/// neighbours.
+pub(crate) fn set_host_end(
+    index: u32,
+    alias: &str,
+    mtu: u32,
+    mac: Option<[u8; 6]>,
+    host_ports: bool,
+) -> Message {
+    set_link(index, false, |w| {
+        w.attr_u32(IFLA_MTU, mtu);
         // Its bytes are kept as they come: no end mark.
-        .attribute(IFLA_IFALIAS, alias.as_bytes())
+        w.attr(IFLA_IFALIAS, alias.as_bytes());
+        w.attr_u32(IFLA_MASTER, 0);
+        w.attr_u32(IFLA_GROUP, POD_GROUP);
+        devconf::write(w, host_ports);
+        mac.iter().for_each(|mac| w.attr(IFLA_ADDRESS, mac));
+    })
+}
+
+/// `struct tcmsg`: family, padding, index, handle, parent, info.
+pub(super) fn new_qdisc(
+    link: u32,
+    handle: u32,
+    parent: u32,
+    write: impl FnOnce(&mut Writer),
+) -> Message {
+    Message::new(RTM_NEWQDISC, |w| {
+        [0, link, handle, parent, 0].iter().for_each(|word: &u32| w.raw(&word.to_ne_bytes()));
+        write(w);
+    })
 }
 
 /// Room for the agent's programs beside a link's queue. Only as long as the link is down does
 /// it cost no packet.
 pub(crate) fn new_program_place(index: u32) -> Message {
-    // struct tcmsg: family, padding, index, handle, parent, info.
-    let mut payload = vec![AF_UNSPEC, 0, 0, 0];
-    for word in [index, TC_H_INGRESS_MAJOR, TC_H_CLSACT, 0] {
-        payload.extend_from_slice(&word.to_ne_bytes());
-    }
-    Message { kind: RTM_NEWQDISC, payload }.text(TCA_KIND, "clsact")
+    new_qdisc(index, TC_H_INGRESS_MAJOR, TC_H_CLSACT, |w| w.attr_str(TCA_KIND, "clsact"))
 }
 
 /// Brings a link up.
 pub(crate) fn set_up(index: u32) -> Message {
-    link(RTM_SETLINK, index, true)
+    set_link(index, true, |_| {})
 }
 
 /// MAC, MTU and state of the container's end, in this order.
 pub(crate) fn set_pod_link(index: u32, mac: [u8; 6], mtu: u32) -> Message {
-    link(RTM_SETLINK, index, true).attribute(IFLA_ADDRESS, &mac).number(IFLA_MTU, mtu)
+    set_link(index, true, |w| {
+        w.attr(IFLA_ADDRESS, &mac);
+        w.attr_u32(IFLA_MTU, mtu);
+    })
 }
 
 /// Deletes a link.
 pub(crate) fn del_link(index: u32) -> Message {
-    link(RTM_DELLINK, index, false)
+    Message::new(RTM_DELLINK, |w| link_header(w, index, 0, 0))
 }
 
-/// struct ndmsg.
-fn neighbour(kind: u16, family: u8, link: u32, state: u16) -> Message {
-    let mut payload = vec![family, 0, 0, 0];
-    payload.extend_from_slice(&link.to_ne_bytes());
-    payload.extend_from_slice(&state.to_ne_bytes());
-    payload.extend_from_slice(&[0, 0]);
-    Message { kind, payload }
+/// `struct ndmsg`, and the address.
+fn neighbour(kind: u16, link: u32, address: IpAddr, state: u16) -> Message {
+    Message::new(kind, |w| {
+        w.raw(&[family(address), 0, 0, 0]);
+        w.raw(&link.to_ne_bytes());
+        w.raw(&state.to_ne_bytes());
+        w.raw(&[0; 2]);
+        w.attr_ip(NDA_DST, address);
+    })
 }
 
 /// A permanent neighbour, marked as ours.
 pub(crate) fn new_neighbour(link: u32, address: IpAddr, mac: [u8; 6]) -> Message {
-    neighbour(RTM_NEWNEIGH, family(address), link, NUD_PERMANENT)
-        .address(NDA_DST, address)
-        .attribute(NDA_LLADDR, &mac)
-        .attribute(NDA_PROTOCOL, &[RT_PROTOCOL])
+    neighbour(RTM_NEWNEIGH, link, address, NUD_PERMANENT).and(|w| {
+        w.attr(NDA_LLADDR, &mac);
+        w.attr_u8(NDA_PROTOCOL, RT_PROTOCOL);
+    })
 }
 
 /// A container's address on its interface. No duplicate address detection:
 /// nobody else can have it, and it would take a second.
 pub(crate) fn new_address(link: u32, address: IpAddr) -> Message {
-    // struct ifaddrmsg: family, prefix length, flags, scope, index.
     let flags = if address.is_ipv4() { 0 } else { IFA_F_NODAD };
-    let mut payload = vec![family(address), host_prefix(address), flags, 0];
-    payload.extend_from_slice(&link.to_ne_bytes());
-    let message = Message { kind: RTM_NEWADDR, payload };
-    message.address(IFA_LOCAL, address).address(IFA_ADDRESS, address)
+    Message::new(RTM_NEWADDR, |w| {
+        // `struct ifaddrmsg`: family, prefix length, flags, scope, index.
+        w.raw(&[family(address), host_prefix(address), flags, 0]);
+        w.raw(&link.to_ne_bytes());
+        w.attr_ip(IFA_LOCAL, address);
+        w.attr_ip(IFA_ADDRESS, address);
+    })
 }
 
-/// struct rtmsg.
-fn route(kind: u16, family: u8, prefix: u8, table: u8, scope: u8, flags: u32) -> Message {
+/// `struct rtmsg` of a route to `dst`, and its device.
+fn route(link: u32, dst: IpNet, table: u8, scope: u8, flags: u32) -> Message {
     let to = if table == RT_TABLE_LOCAL { RTN_LOCAL } else { RTN_UNICAST };
-    let ours = if kind == RTM_GETROUTE { [0, scope, 0] } else { [RT_PROTOCOL, scope, to] };
-    let mut payload = vec![family, prefix, 0, 0, table];
-    payload.extend_from_slice(&ours);
-    payload.extend_from_slice(&flags.to_ne_bytes());
-    Message { kind, payload }
+    let prefix = dst.prefix_len();
+    Message::new(RTM_NEWROUTE, |w| {
+        w.raw(&[family(dst.addr()), prefix, 0, 0, table, RT_PROTOCOL, scope, to]);
+        w.raw(&flags.to_ne_bytes());
+        if prefix > 0 {
+            w.attr_ip(RTA_DST, dst.network());
+        }
+        w.attr_u32(RTA_OIF, link);
+    })
 }
 
 /// One address, straight on a link; spoken to from `source`, if there is one given.
 pub(crate) fn new_host_route(link: u32, address: IpAddr, source: Option<IpAddr>) -> Message {
     // IPv6 has no scopes here.
     let scope = if address.is_ipv4() { RT_SCOPE_LINK } else { 0 };
-    let prefix = host_prefix(address);
-    let route = route(RTM_NEWROUTE, family(address), prefix, RT_TABLE_MAIN, scope, 0)
-        .address(RTA_DST, address)
-        .number(RTA_OIF, link);
-    match source {
-        Some(source) => route.address(RTA_PREFSRC, source),
-        None => route,
-    }
+    route(link, address.into(), RT_TABLE_MAIN, scope, 0)
+        .and(|w| source.into_iter().for_each(|source| w.attr_ip(RTA_PREFSRC, source)))
 }
 
 /// What comes for this IPv6 address is the container's own. The kernel has such a route for every
@@ -328,10 +313,7 @@ pub(crate) fn new_host_route(link: u32, address: IpAddr, source: Option<IpAddr>)
 /// This one runs out. gVisor takes the address off the link, and reads the packets past the kernel:
 /// where the kernel goes on to take them for its own, it refuses every connection.
 pub(crate) fn new_local_route(link: u32, address: IpAddr) -> Message {
-    route(RTM_NEWROUTE, family(address), host_prefix(address), RT_TABLE_LOCAL, 0, 0)
-        .address(RTA_DST, address)
-        .number(RTA_OIF, link)
-        .number(RTA_EXPIRES, MOMENT)
+    route(link, address.into(), RT_TABLE_LOCAL, 0, 0).and(|w| w.attr_u32(RTA_EXPIRES, MOMENT))
 }
 
 /// A route of a container.
@@ -349,46 +331,27 @@ impl PodRoute {
     /// As a message. "onlink": the gateway answers on this link, whatever the
     /// routes to it say (another interface may have one to the same address).
     pub(crate) fn message(&self, link: u32) -> Message {
-        let prefix = self.dst.prefix_len();
         let table = if self.table.is_some() { 0 } else { RT_TABLE_MAIN };
-        let mut message =
-            route(RTM_NEWROUTE, family(self.gateway), prefix, table, 0, RTNH_F_ONLINK);
-        if prefix > 0 {
-            message = message.address(RTA_DST, self.dst.network());
-        }
-        message = message.address(RTA_GATEWAY, self.gateway).number(RTA_OIF, link);
-        match self.table {
-            Some(table) => message.number(RTA_TABLE, table),
-            None => message,
-        }
+        route(link, self.dst, table, 0, RTNH_F_ONLINK).and(|w| {
+            w.attr_ip(RTA_GATEWAY, self.gateway);
+            self.table.into_iter().for_each(|table| w.attr_u32(RTA_TABLE, table));
+        })
     }
 
     /// The same, but any other route to this destination comes first.
     pub(crate) fn last(&self, link: u32) -> Message {
-        self.message(link).number(RTA_PRIORITY, LAST)
+        self.message(link).and(|w| w.attr_u32(RTA_PRIORITY, LAST))
     }
 }
 
 /// "What has this source address looks in that table."
 pub(crate) fn new_source_rule(source: IpAddr, table: u32, priority: u32) -> Message {
-    // struct fib_rule_hdr: family, dst_len, src_len, tos, table, res, res, action, flags.
-    let mut payload = vec![family(source), 0, host_prefix(source), 0, 0, 0, 0, FR_ACT_TO_TBL];
-    payload.extend_from_slice(&0_u32.to_ne_bytes());
-    Message { kind: RTM_NEWRULE, payload }
-        .address(FRA_SRC, source)
-        .number(FRA_TABLE, table)
-        .number(FRA_PRIORITY, priority)
-        .attribute(FRA_PROTOCOL, &[RT_PROTOCOL])
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn parameters_of_a_host_end_are_marked_as_nested() {
-        let marked = (IFLA_INET_CONF | NLA_F_NESTED).to_ne_bytes();
-        let Message { payload, .. } = nest().routed(None, true);
-        assert!(payload.chunks(2).any(|kind| kind == marked), "{payload:x?}");
-    }
+    Message::new(RTM_NEWRULE, |w| {
+        // `struct fib_rule_hdr`: family, dst_len, src_len, tos, table, res, res, action, flags.
+        w.raw(&[family(source), 0, host_prefix(source), 0, 0, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0]);
+        w.attr_ip(FRA_SRC, source);
+        w.attr_u32(FRA_TABLE, table);
+        w.attr_u32(FRA_PRIORITY, priority);
+        w.attr_u8(FRA_PROTOCOL, RT_PROTOCOL);
+    })
 }

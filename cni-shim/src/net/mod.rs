@@ -5,14 +5,13 @@ mod plumb;
 mod routing;
 mod socket;
 mod tbf;
-pub(crate) mod view;
+pub mod view;
 
-pub(crate) use message::PodRoute;
 pub(crate) use plumb::{Found, Pair, Plan, Wiring, delete, enable_v6, link_named, lo_up};
 pub(crate) use routing::gateway;
 pub(crate) use socket::{Batch, KernelError, Socket};
 pub(crate) use view::{AddressView, LinkView, NeighbourView, RouteView};
 
 pub(crate) use message::{
-    DUMP, family, get_addresses, get_neighbour, get_neighbours, get_route, get_routes,
+    PodRoute, family, get_addresses, get_neighbour, get_neighbours, get_route, get_routes,
 };

@@ -6,18 +6,19 @@ use std::os::fd::RawFd;
 use std::{fs, io};
 
 use nix::errno::Errno;
+use weft_netlink::codec::{AF_INET, F_CREATE, F_DUMP, F_EXCL, F_REPLACE};
 use weft_proto::attachment::{Alias, AttachmentKey};
 use weft_proto::cni::{Bandwidth, CniError, RouteConf, code};
 use weft_proto::names;
 
-use super::message::{self, CREATE, DUMP, EXCLUSIVE, PodRoute, REPLACE};
+use super::message::{self, PodRoute};
 use super::routing::{Routing, gateway, routing};
 use super::socket::{Batch, KernelError, Reply, Socket};
 use super::tbf;
 use super::view::{LinkView, NeighbourView, RouteView};
 
-const UPSERT: u16 = CREATE | REPLACE;
-const ONCE: u16 = CREATE | EXCLUSIVE;
+const UPSERT: u16 = F_CREATE | F_REPLACE;
+const ONCE: u16 = F_CREATE | F_EXCL;
 /// Index of `lo` in every namespace.
 const LO: u32 = 1;
 const GONE: &[Errno] = &[Errno::ENODEV, Errno::ENOENT, Errno::ESRCH, Errno::EADDRNOTAVAIL];
@@ -122,7 +123,7 @@ impl Found {
         batch.add(message::get_link(host_ifname), 0, "look at the host end");
         let mut found = look(host, &batch)?.into_iter();
         let (bridge, host_end) = (found.next().flatten(), found.next().flatten());
-        let routes = routes(pod, message::AF_INET)?;
+        let routes = routes(pod, AF_INET)?;
         Ok(Self { bridge, host_end, inside: None, routes })
     }
 
@@ -217,7 +218,7 @@ pub(crate) fn lo_up(pod: &mut Socket) -> Result<(), KernelError> {
 
 fn routes(pod: &mut Socket, family: u8) -> Result<Vec<RouteView>, KernelError> {
     let mut batch = Batch::default();
-    batch.add(message::get_routes(family), DUMP, "list the container's routes");
+    batch.add(message::get_routes(family), F_DUMP, "list the container's routes");
     let replies = pod.run(&batch)?;
     Ok(replies.iter().flatten().filter_map(|r| RouteView::parse(&r.payload)).collect())
 }
@@ -343,8 +344,8 @@ impl Wiring<'_> {
         let name = &end.name;
         let mut batch = Batch::default();
         let mac = Some(self.gateway_mac).filter(|mac| *mac != end.mac);
-        let own = message::set_host_end(end.index, &self.alias, self.mtu);
-        batch.add(own.routed(mac, self.host_ports), 0, format!("set up {name}"));
+        let own = message::set_host_end(end.index, &self.alias, self.mtu, mac, self.host_ports);
+        batch.add(own, 0, format!("set up {name}"));
         if self.fast_path && plan.reuse.is_none() {
             // Without it all packets take the ordinary way.
             let place = message::new_program_place(end.index);
@@ -472,7 +473,7 @@ impl Wiring<'_> {
         let mut neighbours = Vec::new();
         if others.iter().any(to_gateway) {
             let mut batch = Batch::default();
-            batch.add(message::get_neighbours(), DUMP, "list the container's neighbours");
+            batch.add(message::get_neighbours(), F_DUMP, "list the container's neighbours");
             neighbours.extend(
                 pod.run(&batch)?.iter().flatten().filter_map(|r| NeighbourView::parse(&r.payload)),
             );

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use weft_proto::Family;
 use weft_proto::cni::RouteConf;
 use weft_proto::names::{POD_GATEWAY4, POD_GATEWAY6};
 
@@ -56,12 +57,12 @@ pub(crate) fn routing(
 ) -> Routing {
     let mut routing = Routing::default();
     for address in addresses {
-        let v4 = address.is_ipv4();
+        let family = Family::of(*address);
         let gateway = gateway(*address);
         let everything = everything(*address);
         let default = others
             .iter()
-            .find(|route| route.prefix == 0 && route.table == MAIN && route.ipv6 != v4);
+            .find(|route| route.prefix == 0 && route.table == MAIN && route.family == family);
         let first_is_ours = default.is_some_and(|route| {
             route.gateway == Some(gateway)
                 && neighbours.iter().any(|n| {
@@ -69,12 +70,12 @@ pub(crate) fn routing(
                 })
         });
         let pods: Vec<IpNet> =
-            ranges.iter().copied().filter(|range| range.addr().is_ipv4() == v4).collect();
+            ranges.iter().copied().filter(|range| Family::of_net(range) == family).collect();
         let main: Vec<IpNet> = match (configured, default) {
             (Some(routes), _) => routes
                 .iter()
                 .map(|route| route.dst)
-                .filter(|dst| dst.addr().is_ipv4() == v4)
+                .filter(|dst| Family::of_net(dst) == family)
                 .collect(),
             (None, None) => {
                 let spare = pods.into_iter().map(|dst| PodRoute { dst, gateway, table: None });
@@ -111,7 +112,7 @@ mod tests {
 
     fn default_via(gateway: &str) -> RouteView {
         RouteView {
-            ipv6: gateway.contains(':'),
+            family: Family::from_flag(gateway.contains(':')),
             dst: None,
             prefix: 0,
             table: MAIN,

@@ -5,15 +5,11 @@ use std::mem::ManuallyDrop;
 
 use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::errno::Errno;
+use weft_netlink::codec::{F_ACK, F_DUMP, HEADER, Writer, attr, messages, text, u32_at};
 use weft_proto::cni::{CniError, code};
-use weft_proto::netlink::{HEADER, attr, messages, text, u32_at};
 
-use super::message::{DUMP, Message};
+use super::message::Message;
 
-/// Where the flags are in a header.
-const FLAGS: usize = 6;
-const NLM_F_REQUEST: u16 = 1;
-const NLM_F_ACK: u16 = 4;
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
 const NLMSGERR_ATTR_MSG: u16 = 1;
@@ -51,20 +47,23 @@ pub(crate) struct Reply {
 }
 
 struct Request {
+    message: Message,
+    flags: u16,
     what: String,
     tolerated: &'static [Errno],
-    dump: bool,
+}
+
+impl Request {
+    /// It ends with a message of its own.
+    fn is_dump(&self) -> bool {
+        self.flags & F_DUMP == F_DUMP
+    }
 }
 
 /// Requests that are sent together and carried out in order. So only the last is to be
 /// acknowledged: the others are done by then, and what is refused is told in any case.
 #[derive(Default)]
-pub(crate) struct Batch {
-    bytes: Vec<u8>,
-    requests: Vec<Request>,
-    /// Where the last one begins.
-    last: usize,
-}
+pub(crate) struct Batch(Vec<Request>);
 
 impl Batch {
     /// Adds a request. `what` completes "the kernel refused to …".
@@ -85,31 +84,25 @@ impl Batch {
         what: impl Into<String>,
         tolerated: &'static [Errno],
     ) -> &mut Self {
-        let Message { kind, payload } = message;
-        let dump = flags & DUMP == DUMP;
-        if !self.requests.is_empty() {
-            let flags = &mut self.bytes[self.last + FLAGS..];
-            flags.iter_mut().zip(NLM_F_ACK.to_ne_bytes()).for_each(|(byte, ack)| *byte &= !ack);
-        }
-        self.last = self.bytes.len();
-        // A dump ends with a message of its own.
-        let ack = if dump { 0 } else { NLM_F_ACK };
-        let length = u32::try_from(HEADER + payload.len()).unwrap_or(u32::MAX);
-        self.bytes.extend_from_slice(&length.to_ne_bytes());
-        self.bytes.extend_from_slice(&kind.to_ne_bytes());
-        self.bytes.extend_from_slice(&(NLM_F_REQUEST | ack | flags).to_ne_bytes());
-        let sequence = self.next_sequence();
-        self.bytes.extend_from_slice(&sequence.to_ne_bytes());
-        self.bytes.extend_from_slice(&0_u32.to_ne_bytes());
-        self.bytes.extend_from_slice(&payload);
-        self.bytes.resize(self.bytes.len().next_multiple_of(4), 0);
-        self.requests.push(Request { what: what.into(), tolerated, dump });
+        self.0.push(Request { message, flags, what: what.into(), tolerated });
         self
     }
 
-    // From 1: sequence minus 1 is the index of the request.
-    fn next_sequence(&self) -> u32 {
-        u32::try_from(self.requests.len()).unwrap_or(u32::MAX).saturating_add(1)
+    /// Whether the answers to a request have an end that can be waited for.
+    fn ends(&self, index: usize) -> bool {
+        index + 1 == self.0.len() || self.0[index].is_dump()
+    }
+
+    fn bytes(&self) -> Writer {
+        let mut bytes = Writer::default();
+        for (index, request) in self.0.iter().enumerate() {
+            let Request { message, flags, .. } = request;
+            let ack = if self.ends(index) && !request.is_dump() { F_ACK } else { 0 };
+            // From 1: the number minus 1 is the index of the request.
+            let number = u32::try_from(index).unwrap_or(u32::MAX).saturating_add(1);
+            bytes.message(message.kind, flags | ack, number, |w| w.raw(message.body.bytes()));
+        }
+        bytes
     }
 }
 
@@ -137,8 +130,8 @@ impl Socket {
         batch: &Batch,
     ) -> Result<Vec<Result<Vec<Reply>, KernelError>>, KernelError> {
         let mut results: Vec<Result<Vec<Reply>, KernelError>> =
-            batch.requests.iter().map(|_| Ok(Vec::new())).collect();
-        if batch.requests.is_empty() {
+            batch.0.iter().map(|_| Ok(Vec::new())).collect();
+        if batch.0.is_empty() {
             return Ok(results);
         }
         let failed = |what: &str, error: &io::Error| KernelError {
@@ -147,10 +140,9 @@ impl Socket {
             reason: None,
         };
         self.inner
-            .send(&batch.bytes, 0)
+            .send(batch.bytes().bytes(), 0)
             .map_err(|error| failed("take netlink requests", &error))?;
-        let ends = |index: usize| index + 1 == batch.requests.len() || batch.requests[index].dump;
-        let mut open = (0..batch.requests.len()).filter(|index| ends(*index)).count();
+        let mut open = (0..batch.0.len()).filter(|index| batch.ends(*index)).count();
         while open > 0 {
             self.receive.clear();
             match self.inner.recv(&mut self.receive, 0) {
@@ -160,14 +152,13 @@ impl Socket {
             }
             for message in messages(&self.receive) {
                 let index = message.seq.wrapping_sub(1) as usize;
-                let (Some(request), Some(result)) =
-                    (batch.requests.get(index), results.get_mut(index))
+                let (Some(request), Some(result)) = (batch.0.get(index), results.get_mut(index))
                 else {
                     continue;
                 };
                 match message.kind {
                     NLMSG_ERROR | NLMSG_DONE => {
-                        open -= usize::from(ends(index));
+                        open -= usize::from(batch.ends(index));
                         if let Some(error) = error_of(message.payload, request) {
                             *result = Err(error);
                         }
@@ -196,7 +187,7 @@ fn error_of(payload: &[u8], request: &Request) -> Option<KernelError> {
         return None;
     }
     // After the echoed header, since NETLINK_CAP_ACK cuts the echoed request.
-    let reason = if request.dump { None } else { payload.get(4 + HEADER..) }
+    let reason = if request.is_dump() { None } else { payload.get(4 + HEADER..) }
         .and_then(|rest| attr(rest, NLMSGERR_ATTR_MSG))
         .map(text);
     Some(KernelError { what: request.what.clone(), errno, reason })

@@ -8,9 +8,10 @@
 //! container with CAP_NET_ADMIN could lift its own limit, but it could as well
 //! change its addresses; such containers are trusted with the node already.
 
-use nix::libc::{RTM_NEWQDISC, TCA_KIND};
+use nix::libc::TCA_KIND;
+use weft_netlink::codec::{F_CREATE, F_REPLACE};
 
-use super::message::{CREATE, Message, REPLACE, attribute};
+use super::message::{Message, new_qdisc};
 use super::socket::Batch;
 
 const TC_H_ROOT: u32 = 0xffff_ffff;
@@ -57,7 +58,7 @@ fn bucket(rate_bits: u64, burst_bits: u64, mtu: u32) -> Bucket {
     }
 }
 
-fn payload(link: u32, bucket: Bucket) -> Vec<u8> {
+fn message(link: u32, bucket: Bucket) -> Message {
     // struct tc_ratespec: cell_log, linklayer, overhead, cell_align, mpu, rate.
     // Saying the link layer spares the kernel a rate table.
     let mut parms = vec![0, LINKLAYER_ETHERNET, 0, 0, 0, 0, 0, 0];
@@ -67,20 +68,16 @@ fn payload(link: u32, bucket: Bucket) -> Vec<u8> {
     // struct tc_tbf_qopt goes on: limit, buffer (TCA_TBF_BURST instead), mtu.
     parms.extend_from_slice(&bucket.limit.to_ne_bytes());
     parms.extend_from_slice(&[0; 8]);
-    let mut options = Vec::new();
-    attribute(&mut options, TCA_TBF_PARMS, &parms);
-    attribute(&mut options, TCA_TBF_BURST, &bucket.burst.to_ne_bytes());
-    if bucket.bytes_per_second > u64::from(u32::MAX) {
-        attribute(&mut options, TCA_TBF_RATE64, &bucket.bytes_per_second.to_ne_bytes());
-    }
-    // struct tcmsg: family, padding, ifindex, handle, parent, info.
-    let mut out = vec![0; 4];
-    for word in [link, HANDLE, TC_H_ROOT, 0] {
-        out.extend_from_slice(&word.to_ne_bytes());
-    }
-    attribute(&mut out, TCA_KIND, b"tbf\0");
-    attribute(&mut out, TCA_OPTIONS, &options);
-    out
+    new_qdisc(link, HANDLE, TC_H_ROOT, |w| {
+        w.attr_str(TCA_KIND, "tbf");
+        w.nest(TCA_OPTIONS, |w| {
+            w.attr(TCA_TBF_PARMS, &parms);
+            w.attr_u32(TCA_TBF_BURST, bucket.burst);
+            if bucket.bytes_per_second > u64::from(u32::MAX) {
+                w.attr(TCA_TBF_RATE64, &bucket.bytes_per_second.to_ne_bytes());
+            }
+        });
+    })
 }
 
 /// Limits what leaves `link`, unless the rate is 0.
@@ -95,8 +92,8 @@ pub(crate) fn limit(
     if rate_bits == 0 {
         return;
     }
-    let payload = payload(link, bucket(rate_bits, burst_bits, mtu));
-    batch.add(Message { kind: RTM_NEWQDISC, payload }, CREATE | REPLACE, what);
+    let message = message(link, bucket(rate_bits, burst_bits, mtu));
+    batch.add(message, F_CREATE | F_REPLACE, what);
 }
 
 #[cfg(test)]

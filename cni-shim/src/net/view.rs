@@ -4,9 +4,8 @@
 use std::net::IpAddr;
 
 use nix::libc::NUD_PERMANENT;
-use weft_proto::netlink::{attr, attrs, ip, text, u16_at, u32_at};
-
-use super::message::AF_INET6;
+use weft_netlink::codec::{AF_INET6, attr, attrs, ip, text, u16_at, u32_at};
+use weft_proto::Family;
 
 /// A link.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -89,7 +88,7 @@ impl AddressView {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RouteView {
     /// Family.
-    pub ipv6: bool,
+    pub family: Family,
     /// Destination; `None` for the default route.
     pub dst: Option<IpAddr>,
     /// Prefix length.
@@ -106,7 +105,7 @@ impl RouteView {
     /// From RTM_NEWROUTE.
     pub fn parse(payload: &[u8]) -> Option<Self> {
         let mut route = Self {
-            ipv6: *payload.first()? == AF_INET6,
+            family: Family::from_flag(*payload.first()? == AF_INET6),
             dst: None,
             prefix: *payload.get(1)?,
             table: u32::from(*payload.get(4)?),

@@ -3,12 +3,13 @@
 use std::io::Write;
 use std::net::IpAddr;
 
+use weft_netlink::codec::F_DUMP;
 use weft_proto::cni::{CniError, Conf, Env, Outcome, SpecVersion, code};
 use weft_proto::names::{self, format_mac};
 
 use crate::agent::Agent;
 use crate::net::{
-    AddressView, Batch, DUMP, LinkView, NeighbourView, RouteView, Socket, gateway, get_addresses,
+    AddressView, Batch, LinkView, NeighbourView, RouteView, Socket, gateway, get_addresses,
     get_neighbour, get_neighbours, get_route, get_routes, link_named,
 };
 use crate::netns::Sandbox;
@@ -96,7 +97,7 @@ fn check_pod(
 ) -> Result<(), CniError> {
     let mut dump = |message, what: &str| {
         let mut batch = Batch::default();
-        batch.add(message, DUMP, what);
+        batch.add(message, F_DUMP, what);
         pod.run(&batch).map(|replies| replies.into_iter().flatten().collect::<Vec<_>>())
     };
     let there: Vec<_> = dump(get_addresses(), "list addresses")?

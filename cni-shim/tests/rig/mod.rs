@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, setns};
 use serde_json::{Value, json};
+use tempfile::TempDir;
 use weft_proto::names::{bridge_mac, format_mac, host_ifname, pod_mac};
 
 pub(crate) const TOKEN: &str = "5ca1ab1e";
@@ -191,6 +192,7 @@ fn attach(body: &Value, state: &mut AgentState) -> Value {
 pub(crate) struct Node {
     pub namespace: String,
     pub run_dir: PathBuf,
+    _directory: TempDir,
     pub agent: Option<FakeAgent>,
     pub state: Arc<Mutex<AgentState>>,
     pods: Vec<String>,
@@ -201,11 +203,17 @@ impl Node {
         let id = COUNT.fetch_add(1, Ordering::Relaxed);
         let namespace = format!("shimt{}-{id}", std::process::id());
         sh(&format!("ip netns add {namespace}"));
-        let run_dir = std::env::temp_dir().join(&namespace);
-        std::fs::create_dir_all(&run_dir).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let run_dir = directory.path().to_owned();
         std::fs::write(run_dir.join("token"), format!("{TOKEN}\n")).unwrap();
-        let mut node =
-            Self { namespace, run_dir, agent: None, state: Arc::default(), pods: Vec::new() };
+        let mut node = Self {
+            namespace,
+            run_dir,
+            _directory: directory,
+            agent: None,
+            state: Arc::default(),
+            pods: Vec::new(),
+        };
         let mac = format_mac(bridge_mac("test"));
         node.sh("ip link set lo up");
         // As every node has one, outside of the pod network. Unasked, the kernel would take it.
@@ -296,7 +304,6 @@ impl Drop for Node {
         for name in self.pods.iter().chain([&self.namespace]) {
             let _ = Command::new("ip").args(["netns", "del", name]).stderr(Stdio::null()).status();
         }
-        let _ = std::fs::remove_dir_all(&self.run_dir);
     }
 }
 

@@ -8,6 +8,7 @@
 use std::path::Path;
 
 use super::env::Env;
+use super::saved::{self, Saved};
 use super::value::Parsed;
 use super::vars::VARS;
 use super::words::is_blank;
@@ -90,9 +91,8 @@ pub fn text(bytes: &[u8]) -> Result<String, String> {
             true => Err("there are zero bytes in it, as in UTF-16: save it as UTF-8".to_owned()),
         };
     }
-    let marked = encoding_rs::Encoding::for_bom(bytes).is_some();
-    match encoding_rs::UTF_8.decode(bytes) {
-        (text, _, false) if marked => Ok(text.into_owned()),
+    match saved::read(bytes) {
+        Saved { text, marked: true, broken: false, .. } => Ok(text),
         _ => Err("it is not text in UTF-8: save it as UTF-8".to_owned()),
     }
 }

@@ -7,6 +7,7 @@ pub mod fingerprint;
 pub mod keys;
 mod log;
 mod reader;
+pub mod saved;
 mod shown;
 mod value;
 mod vars;
@@ -29,9 +30,7 @@ pub use value::{Callers, Init, LogFormat, duration, is_target, range};
 pub use vars::{VARS, Var, var};
 
 use reader::Reader;
-use weft_proto::settings::EncryptionMode;
-use weft_proto::settings::Takeover;
-use weft_proto::settings::UnknownPods;
+use weft_proto::settings::{EncryptionMode, Takeover, UnknownPods};
 
 /// Flags by variable name (`IPALLOC_RANGE` -> value); they win over the environment.
 pub type Flags = BTreeMap<&'static str, String>;
@@ -204,6 +203,11 @@ impl Config {
         }
     }
 
+    /// A variable's value as it was understood, or its default.
+    pub fn given(&self, name: &str) -> Option<&str> {
+        self.values.iter().find(|value| value.name == name).map(|value| value.value.as_str())
+    }
+
     /// [`Self::log_filter`], read.
     pub fn log_targets(&self) -> Targets {
         log::targets(&self.log_filter).unwrap_or_default()
@@ -230,6 +234,17 @@ pub struct Endpoint {
     pub run_dir: PathBuf,
 }
 
+/// What `TAKEOVER` can say.
+pub const TAKEOVER: [(&str, Takeover); 5] = [
+    ("off", Takeover::Off),
+    ("wait", Takeover::Wait),
+    ("on", Takeover::On),
+    ("undo", Takeover::Undo),
+    ("finish", Takeover::Finish),
+];
+const SWITCH: [(&str, bool); 2] = [("0", false), ("1", true)];
+const AUTO: [(&str, bool); 2] = [("off", false), ("auto", true)];
+
 fn read(r: &mut Reader<'_>) -> Config {
     let loopback = SocketAddr::from(([127, 0, 0, 1], weft_proto::names::VXLAN_PORT));
     let optional_dir =
@@ -242,13 +257,13 @@ fn read(r: &mut Reader<'_>) -> Config {
         ));
     }
     let (password, password_file) = passwords(r);
-    if !r.get("NO_MASQ_LOCAL", true, value::boolean) {
+    if !r.word("NO_MASQ_LOCAL", SWITCH) {
         r.warnings.push(
             "NO_MASQ_LOCAL=0 has no effect: weft never hides a client's address from a pod"
                 .to_owned(),
         );
     }
-    let http_allow_remote = r.get("HTTP_ALLOW_REMOTE", false, value::boolean);
+    let http_allow_remote = r.word("HTTP_ALLOW_REMOTE", SWITCH);
     let http_addr = r.get("HTTP_ADDR", loopback, |text| value::http_addr(text, http_allow_remote));
     if !http_addr.ip().is_loopback() {
         r.warnings.push(format!("HTTP_ADDR={http_addr} can be reached from other machines"));
@@ -260,7 +275,7 @@ fn read(r: &mut Reader<'_>) -> Config {
     let vxlan_port = r.get("VXLAN_PORT", weft_proto::names::VXLAN_PORT, |text| {
         value::free_port(text, &[probes, mesh])
     });
-    let direct_routing = r.get("DIRECT_ROUTING", false, value::boolean);
+    let direct_routing = r.word("DIRECT_ROUTING", SWITCH);
     let encryption =
         r.get("ENCRYPTION", EncryptionMode::Off, |text| value::encryption(text, direct_routing));
     // Who brings this name along may rely on what it did there.
@@ -298,19 +313,20 @@ fn read(r: &mut Reader<'_>) -> Config {
         }),
         password,
         password_file,
-        expect_npc: r.get("EXPECT_NPC", true, value::boolean),
-        policy_unknown: r.get("POLICY_UNKNOWN", UnknownPods::Deny, value::unknown),
-        policy_established_drop: r.get("POLICY_ESTABLISHED", true, value::established),
+        expect_npc: r.word("EXPECT_NPC", SWITCH),
+        policy_unknown: r
+            .word("POLICY_UNKNOWN", [("deny", UnknownPods::Deny), ("allow", UnknownPods::Allow)]),
+        policy_established_drop: r.word("POLICY_ESTABLISHED", [("drop", true), ("keep", false)]),
         expose_ip: r.get("EXPOSE_IP", None, |text| value::expose(text, &ranges)),
         ranges,
         metrics_addr: r.get("METRICS_ADDR", None, value::listen),
         status_addr: r.get("STATUS_ADDR", None, value::listen),
-        forward_accept: r.get("FORWARD_ACCEPT", true, value::auto_or_off),
-        fast_path: r.get("FAST_PATH", false, value::auto_or_off),
-        masquerade_keeps_ports: r.get("MASQUERADE_PORTS", false, value::masquerade_ports),
+        forward_accept: r.word("FORWARD_ACCEPT", AUTO),
+        fast_path: r.word("FAST_PATH", AUTO),
+        masquerade_keeps_ports: r.word("MASQUERADE_PORTS", [("random", false), ("keep", true)]),
         http_addr,
         http_allow_remote,
-        api_callers: r.get("API_CALLERS", Callers::Token, value::callers),
+        api_callers: r.word("API_CALLERS", [("token", Callers::Token), ("any", Callers::Any)]),
         node_name: node_name(r),
         node_ip: r.get("NODE_IP", None, value::node_ip),
         state_dir: r.get("STATE_DIR", PathBuf::new(), value::directory),
@@ -328,10 +344,10 @@ fn read(r: &mut Reader<'_>) -> Config {
         }),
         cni_conf_dir: r.get("CNI_CONF_DIR", None, optional_dir),
         cni_bin_dir: r.get("CNI_BIN_DIR", None, optional_dir),
-        takeover: r.get("TAKEOVER", Takeover::Off, value::takeover),
+        takeover: r.word("TAKEOVER", TAKEOVER),
         cni_cache_dir: r.get("CNI_CACHE_DIR", PathBuf::new(), value::directory),
         kubernetes: Kubernetes {
-            wanted: r.get("KUBERNETES", true, value::auto_or_off),
+            wanted: r.word("KUBERNETES", AUTO),
             kubeconfig: r.get("KUBECONFIG", None, optional_dir),
             server: r.get("KUBE_APISERVER", None, |text| value::api_server(text).map(Some)),
             service_host: r
@@ -339,7 +355,7 @@ fn read(r: &mut Reader<'_>) -> Config {
             service_port: r.get("KUBERNETES_SERVICE_PORT", 443, value::port),
             namespace: r.get("POD_NAMESPACE", String::new(), value::namespace),
         },
-        log_format: r.get("LOG_FORMAT", LogFormat::Text, value::log_format),
+        log_format: r.word("LOG_FORMAT", [("text", LogFormat::Text), ("json", LogFormat::Json)]),
         log_filter: r
             .get("RUST_LOG", None, |text| log::filter(text).map(Some))
             .unwrap_or_else(|| log::quiet(&level)),

@@ -94,6 +94,18 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// A variable that takes one of these words; the first goes on in the place of a wrong one.
+    pub(super) fn word<T: Shown + Copy, const N: usize>(
+        &mut self,
+        name: &'static str,
+        words: [(&str, T); N],
+    ) -> T {
+        self.get(name, words[0].1, |text| {
+            let meant = words.iter().find(|(word, _)| *word == text);
+            meant.map(|(_, value)| *value).ok_or_else(String::new)
+        })
+    }
+
     /// All effective values, in the order of the table.
     pub(super) fn in_order(&mut self) -> Vec<Effective> {
         let mut values = std::mem::take(&mut self.values);

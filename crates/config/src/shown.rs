@@ -7,8 +7,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 
 use super::value::{Callers, Init, LogFormat};
-use weft_proto::settings::EncryptionMode;
-use weft_proto::settings::{Takeover, UnknownPods};
+use weft_proto::settings::{EncryptionMode, Takeover, UnknownPods};
 
 pub(super) trait Shown {
     /// `text` is what was parsed. For what can only be said by a word, that is the word already.

@@ -13,7 +13,6 @@ use jiff::{Span, SpanRelativeTo};
 
 use super::words::items;
 use weft_proto::settings::EncryptionMode;
-use weft_proto::settings::{Takeover, UnknownPods};
 
 /// `Err` is why not; empty where the expected form says it all.
 pub(super) type Parsed<T> = Result<T, String>;
@@ -47,14 +46,6 @@ pub enum LogFormat {
     Text,
     /// For machines.
     Json,
-}
-
-pub(super) fn boolean(text: &str) -> Parsed<bool> {
-    match text {
-        "1" => Ok(true),
-        "0" => Ok(false),
-        _ => Err(String::new()),
-    }
 }
 
 pub(super) fn ranges(text: &str) -> Parsed<Vec<IpNet>> {
@@ -306,14 +297,6 @@ pub(super) fn listen(text: &str) -> Parsed<Option<SocketAddr>> {
     }
 }
 
-pub(super) fn auto_or_off(text: &str) -> Parsed<bool> {
-    match text {
-        "auto" => Ok(true),
-        "off" => Ok(false),
-        _ => Err(String::new()),
-    }
-}
-
 pub(super) fn http_addr(text: &str, remote: bool) -> Parsed<SocketAddr> {
     if text.starts_with('/') {
         // Weave takes a path for a socket file.
@@ -379,59 +362,6 @@ fn amount(text: &str) -> Parsed<Duration> {
     let length = span.to_duration(SpanRelativeTo::days_are_24_hours());
     let length = length.map_err(|_| String::new())?;
     Duration::try_from(length).map_err(|_| "it is less than nothing".to_owned())
-}
-
-pub(super) fn callers(text: &str) -> Parsed<Callers> {
-    match text {
-        "token" => Ok(Callers::Token),
-        "any" => Ok(Callers::Any),
-        _ => Err(String::new()),
-    }
-}
-
-pub(super) fn log_format(text: &str) -> Parsed<LogFormat> {
-    match text {
-        "text" => Ok(LogFormat::Text),
-        "json" => Ok(LogFormat::Json),
-        _ => Err(String::new()),
-    }
-}
-
-pub(super) fn unknown(text: &str) -> Parsed<UnknownPods> {
-    match text {
-        "deny" => Ok(UnknownPods::Deny),
-        "allow" => Ok(UnknownPods::Allow),
-        _ => Err(String::new()),
-    }
-}
-
-/// True if connections are dropped.
-pub(super) fn established(text: &str) -> Parsed<bool> {
-    match text {
-        "drop" => Ok(true),
-        "keep" => Ok(false),
-        _ => Err(String::new()),
-    }
-}
-
-pub(super) fn takeover(text: &str) -> Parsed<Takeover> {
-    match text {
-        "off" => Ok(Takeover::Off),
-        "wait" => Ok(Takeover::Wait),
-        "on" => Ok(Takeover::On),
-        "undo" => Ok(Takeover::Undo),
-        "finish" => Ok(Takeover::Finish),
-        _ => Err(String::new()),
-    }
-}
-
-/// True if a pod keeps its port.
-pub(super) fn masquerade_ports(text: &str) -> Parsed<bool> {
-    match text {
-        "random" => Ok(false),
-        "keep" => Ok(true),
-        _ => Err(String::new()),
-    }
 }
 
 /// `direct`: plain routes are wanted as well.

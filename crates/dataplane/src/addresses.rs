@@ -1,7 +1,7 @@
 //! Addresses and routes, ours and the host's.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
 use nix::libc::{RT_SCOPE_HOST, RTM_GETROUTE};
@@ -10,10 +10,11 @@ use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMe
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteProtocol, RouteType,
 };
+use weft_proto::Family;
 use weft_proto::names::{BRIDGE, RT_PROTOCOL, is_host_ifname};
 
 use super::facts::{SERVICES, is_ours};
-use super::model::{HOLD, HostFacts, HostRoute, Observed, PodRoute, Route, StrayDefault, Target};
+use super::model::{DhcpDefault, HOLD, HostFacts, HostRoute, Observed, PodRoute, Route, Target};
 use super::netlink::rtnl::Rtnl;
 use super::tunnels::is_tunnel;
 use weft_netlink::codec::{Writer, attrs, ip, u16_at, u32_at};
@@ -36,8 +37,8 @@ pub(crate) fn addresses(
         let Some((dev, net, flags)) = parse_addr(&message, names) else { continue };
         if is_ours(dev) && net.addr() == HOLD {
             out.held.insert(dev.to_owned());
-        } else if is_ours(dev) && is_stray(&net, flags) {
-            out.strays.insert((dev.to_owned(), net));
+        } else if is_ours(dev) && is_from_dhcp(&net, flags) {
+            out.dhcp_addrs.insert((dev.to_owned(), net));
         // The kernel gives the tunnel an IPv6 link-local address: not global.
         } else if (dev == BRIDGE || is_tunnel(dev)) && scope == 0 {
             out.addrs.insert((dev.to_owned(), net), flags.contains(AddressFlags::Noprefixroute));
@@ -51,7 +52,7 @@ pub(crate) fn addresses(
             found.push((volatile(&net, flags), (dev.to_owned(), net, scope == 0)));
         }
     }
-    let place = |(dev, net, _): &(String, IpNet, bool)| (dev.clone(), net.addr().is_ipv6());
+    let place = |(dev, net, _): &(String, IpNet, bool)| (dev.clone(), Family::of_net(net));
     for alike in found.chunk_by_mut(|(_, a), (_, b)| place(a) == place(b)) {
         alike.sort_by_key(|(volatile, _)| *volatile);
     }
@@ -70,7 +71,7 @@ fn volatile(net: &IpNet, flags: AddressFlags) -> (bool, bool, bool) {
 
 /// Nobody gives such an address to a device of ours but a client of DHCP that takes it for a network
 /// card: one for a time, or one of its own making, because nobody answers.
-fn is_stray(net: &IpNet, flags: AddressFlags) -> bool {
+fn is_from_dhcp(net: &IpNet, flags: AddressFlags) -> bool {
     let made_up = |ip: Ipv4Addr| ip.is_link_local() && net.prefix_len() < net.max_prefix_len();
     !flags.contains(AddressFlags::Permanent) || matches!(net.addr(), IpAddr::V4(ip) if made_up(ip))
 }
@@ -148,13 +149,11 @@ struct RouteSeen {
 }
 
 impl RouteSeen {
-    fn new(ipv6: bool, protocol: u8, kind: RouteType) -> Self {
-        let any: IpAddr =
-            if ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
+    fn new(family: Family, protocol: u8, kind: RouteType) -> Self {
         Self {
             protocol,
             kind,
-            dst: IpNet::from(any),
+            dst: IpNet::from(family.unspecified()),
             metric: 0,
             oif: None,
             others: Vec::new(),
@@ -174,8 +173,8 @@ impl RouteSeen {
     /// `None` for what is of no interest, and for cached routes.
     fn from_message(message: &RouteMessage) -> Option<Self> {
         let header = &message.header;
-        let ipv6 = header.address_family == AddressFamily::Inet6;
-        let mut out = Self::new(ipv6, header.protocol.into(), header.kind);
+        let family = Family::from_flag(header.address_family == AddressFamily::Inet6);
+        let mut out = Self::new(family, header.protocol.into(), header.kind);
         let mut dst = out.dst.addr();
         let mut table = u32::from(header.table);
         for attribute in &message.attributes {
@@ -201,8 +200,8 @@ impl RouteSeen {
     /// The same from the message's bytes.
     fn from_bytes(payload: &[u8]) -> Option<Self> {
         let header = payload.get(..12)?;
-        let ipv6 = header[0] == u8::from(AddressFamily::Inet6);
-        let mut out = Self::new(ipv6, header[5], header[7].into());
+        let family = Family::from_flag(header[0] == u8::from(AddressFamily::Inet6));
+        let mut out = Self::new(family, header[5], header[7].into());
         let mut dst = out.dst.addr();
         let mut table = u32::from(header[4]);
         let cloned = u32_at(header, 8)? & RouteFlags::Cloned.bits() != 0;
@@ -234,7 +233,7 @@ impl RouteSeen {
     /// A default route to a device of ours for which nobody has a reason. Somebody may lead all through
     /// a pod, as a client of a VPN, and says by which address. Only a client of DHCP takes a pod for
     /// the router because it says so itself, or because nobody does.
-    fn is_stray(&self) -> bool {
+    fn is_from_dhcp(&self) -> bool {
         let heard = [RouteProtocol::Dhcp, RouteProtocol::Ra].map(u8::from);
         let alone = self.others.is_empty() && self.nexthop.is_none();
         let mistaken = !self.gateway || heard.contains(&self.protocol);
@@ -267,13 +266,13 @@ impl RouteSeen {
     fn foreign(&self, names: &Names<'_>, host: &mut HostFacts) {
         let name = |index: u32| names.get(&index).copied();
         let dev = self.oif.and_then(name).unwrap_or("-");
-        let ipv6 = self.dst.addr().is_ipv6();
+        let family = Family::of_net(&self.dst);
         if self.kind == RouteType::Local && self.dst.prefix_len() > 0 {
             host.local.extend((dev != SERVICES).then_some(self.dst));
         } else if self.dst.prefix_len() == 0 {
-            if is_ours(dev) && self.is_stray() {
+            if is_ours(dev) && self.is_from_dhcp() {
                 let (dev, metric) = (dev.to_owned(), self.metric);
-                host.strays.insert(StrayDefault { dev, ipv6, metric });
+                host.dhcp_defaults.insert(DhcpDefault { dev, family, metric });
             }
             let others = self.others.iter().filter_map(|index| name(*index));
             let devs = [dev].into_iter().chain(others).filter(|dev| !is_ours(dev));
@@ -281,7 +280,7 @@ impl RouteSeen {
                 if self.protocol == u8::from(RouteProtocol::Ra) {
                     host.advertised.insert(dev.to_owned());
                 }
-                host.defaults.push((ipv6, self.metric, dev.to_owned(), self.src));
+                host.defaults.push((family, self.metric, dev.to_owned(), self.src));
             }
         } else if !is_ours(dev) || self.protocol != u8::from(RouteProtocol::Kernel) {
             // Routes the kernel itself makes for our devices are ours, in a way.
@@ -318,7 +317,7 @@ mod tests {
     #[test]
     fn a_route_by_the_bridge_leads_to_a_pod() {
         let dst: IpNet = "10.32.0.5/32".parse().unwrap();
-        let seen = RouteSeen::new(false, RT_PROTOCOL, RouteType::Unicast);
+        let seen = RouteSeen::new(Family::V4, RT_PROTOCOL, RouteType::Unicast);
         let seen = RouteSeen { dst, oif: Some(7), ..seen };
         let mut out = Observed::default();
         seen.ours(&Names::from([(7, BRIDGE)]), &mut out);

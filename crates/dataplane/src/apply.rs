@@ -18,6 +18,7 @@ use nix::libc::{
     RT_TABLE_MAIN, RTM_DELNEIGH, RTM_DELROUTE, RTM_NEWADDR, RTM_NEWNEIGH, RTM_NEWROUTE,
     RTM_SETLINK, RTN_BLACKHOLE, RTN_UNREACHABLE,
 };
+use weft_proto::Family;
 use weft_proto::names::{POD_GROUP, RT_PROTOCOL, VNI, vxlan_gateway};
 
 use super::fastpath::make_place;
@@ -26,10 +27,9 @@ use super::netlink::Kernel;
 use weft_netlink::codec::{
     AF_BRIDGE, AF_INET, AF_INET6, F_ACK, F_CREATE, F_EXCL, F_REPLACE, Writer,
 };
-use weft_netlink::devconf;
+use weft_netlink::{devconf, sysctl};
 
 use weft_netlink::socket::{Refused, Requests};
-use weft_netlink::sysctl;
 
 pub(crate) const RTM_NEWNEXTHOP: u16 = 104;
 const RTM_DELNEXTHOP: u16 = 105;
@@ -252,12 +252,11 @@ fn write_op(w: &mut Writer, seq: u32, op: &Op, indexes: &Indexes) {
             w.raw(&index(dev).to_ne_bytes());
             w.attr_ip(2, HOLD.into());
         }),
-        Op::DelDefault(stray) => w.message(RTM_DELROUTE, F_ACK, seq, |w| {
-            let family = if stray.ipv6 { AF_INET6 } else { AF_INET };
-            w.raw(&[family, 0, 0, 0, RT_TABLE_MAIN, 0, RT_SCOPE_NOWHERE, 0]);
+        Op::DelDefault(route) => w.message(RTM_DELROUTE, F_ACK, seq, |w| {
+            w.raw(&[route.family.number(), 0, 0, 0, RT_TABLE_MAIN, 0, RT_SCOPE_NOWHERE, 0]);
             w.raw(&[0; 4]);
-            w.attr_u32(4, index(&stray.dev));
-            w.attr_u32(6, stray.metric);
+            w.attr_u32(4, index(&route.dev));
+            w.attr_u32(6, route.metric);
         }),
         // Never part of a batch.
         _ => {}
@@ -265,7 +264,7 @@ fn write_op(w: &mut Writer, seq: u32, op: &Op, indexes: &Indexes) {
 }
 
 pub(crate) fn family(ip: IpAddr) -> u8 {
-    if ip.is_ipv6() { AF_INET6 } else { AF_INET }
+    Family::of(ip).number()
 }
 
 /// `struct ndmsg` of a permanent neighbour, and its address.
@@ -289,15 +288,14 @@ pub(crate) fn forwarding(w: &mut Writer, index: u32, mac: &Mac) {
 }
 
 pub(crate) fn write_nexthop(w: &mut Writer, id: u32, index: u32, nexthop: &Nexthop) {
-    let family = if nexthop.ipv6 { AF_INET6 } else { AF_INET };
-    w.raw(&[family, RT_SCOPE_UNIVERSE, RT_PROTOCOL, 0]);
+    w.raw(&[nexthop.family.number(), RT_SCOPE_UNIVERSE, RT_PROTOCOL, 0]);
     w.raw(&RTNH_F_ONLINK.to_ne_bytes());
     w.attr_u32(1, id);
     w.attr_u32(5, index);
     match &nexthop.via {
         Via::Direct { gateway, .. } => w.attr_ip(6, *gateway),
         Via::Tunnel { dst } => {
-            w.attr_ip(6, vxlan_gateway(*dst, nexthop.ipv6));
+            w.attr_ip(6, vxlan_gateway(*dst, nexthop.family));
             w.attr_u16(7, if dst.is_ipv6() { 4 } else { 2 });
             w.nest(8, |w| {
                 w.attr(1, &u64::from(VNI).to_be_bytes());
@@ -355,7 +353,8 @@ mod tests {
         let names = BTreeMap::from([(7, VXLAN)]);
         let mut written = Vec::new();
         for dst in ["192.0.2.2", "fd00:99::2"] {
-            let nexthop = Nexthop { ipv6: false, via: Via::Tunnel { dst: dst.parse().unwrap() } };
+            let nexthop =
+                Nexthop { family: Family::V4, via: Via::Tunnel { dst: dst.parse().unwrap() } };
             let mut w = Writer::default();
             write_nexthop(&mut w, 1, 7, &nexthop);
             assert_eq!(parse_nexthop(w.bytes(), &names), Some(nexthop));

@@ -15,8 +15,7 @@ use super::netlink::Kernel;
 use super::takeover::{self, Predecessor};
 use super::{facts, observe, reaper, tunnels};
 use crate::firewall::transaction;
-use crate::foreign::forward_chains;
-use crate::foreign::policy_routing;
+use crate::foreign::{forward_chains, policy_routing};
 use weft_netlink::socket::{Refused, Requests};
 
 /// Host routes and addresses that are in the way of one of `ranges`, each with a
@@ -48,22 +47,21 @@ pub fn cleanup() -> Result<(), Vec<DataplaneError>> {
     if let Ok(mut nft) = Requests::open(NETLINK_NETFILTER) {
         takeover::remove(&mut nft);
     }
-    clean(remove_objects)
+    clean(false)
 }
 
 /// The same, but pods of ours go on reaching their node, and whoever is led to it.
 pub(crate) fn cleanup_but_pods() -> Result<(), Vec<DataplaneError>> {
-    clean(|| remove_objects_but(true))
+    clean(true)
 }
 
-fn clean(
-    remove: fn() -> Result<Vec<DataplaneError>, DataplaneError>,
-) -> Result<(), Vec<DataplaneError>> {
+/// With `but_pods`, those keep their devices, routes and neighbours.
+fn clean(but_pods: bool) -> Result<(), Vec<DataplaneError>> {
     let mut errors = Vec::new();
     if let Err(e) = remove_rules() {
         errors.push(e);
     }
-    match aside(remove).flatten() {
+    match aside(|| remove_objects(but_pods)).flatten() {
         Ok(more) => errors.extend(more),
         Err(e) => errors.push(e),
     }
@@ -95,17 +93,12 @@ fn remove_rules() -> Result<(), DataplaneError> {
     if edits.is_empty() { Ok(()) } else { forward_chains::apply(&mut nft, &edits).map_err(accepts) }
 }
 
-fn remove_objects() -> Result<Vec<DataplaneError>, DataplaneError> {
-    remove_objects_but(false)
-}
-
-/// With `pods`, those keep their devices, routes and neighbours.
-fn remove_objects_but(pods: bool) -> Result<Vec<DataplaneError>, DataplaneError> {
+fn remove_objects(but_pods: bool) -> Result<Vec<DataplaneError>, DataplaneError> {
     let mut kernel = open()?;
     let observed = observe::observe(&mut kernel, || false).map_err(|e| failed("read links", &e))?;
     let mut observed = observed.unwrap_or_default();
     let mut errors = Vec::new();
-    if pods {
+    if but_pods {
         observed.pod_routes.clear();
     } else if let Err(e) = reaper::reap(&pod_links(&observed)) {
         errors.push(failed("delete the pods' host ends", &e));

@@ -11,6 +11,7 @@ mod begun;
 use std::net::IpAddr;
 
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
+use weft_proto::Family;
 
 use crate::firewall::ruleset::{Elements, HostPort, moved_ports};
 pub(crate) use begun::anew;
@@ -50,20 +51,20 @@ fn free(new: &[HostPort], old: &[HostPort]) -> Result<u64, Refused> {
     let own = own_addresses(&mut Requests::open(NETLINK_ROUTE)?)?;
     let mut netfilter = Requests::open(NETLINK_NETFILTER)?;
     let mut stale = Vec::new();
-    for ipv6 in [false, true] {
-        if !new.iter().chain(old).any(|port| port.pod.is_ipv6() == ipv6) {
+    for family in Family::ALL {
+        if !new.iter().chain(old).any(|port| Family::of(port.pod) == family) {
             continue;
         }
-        let ask = |w: &mut Writer| header(w, if ipv6 { 10 } else { 2 }, 0);
+        let ask = |w: &mut Writer| header(w, family.number(), 0);
         netfilter.dump(GET, ask, |_, payload| {
             let Some(body) = payload.get(4..) else { return };
             let seen = Seen::of(body).filter(|seen| own.contains(&seen.to));
             if seen.is_some_and(|seen| seen.is_stale(new, old)) {
-                stale.extend(name(body).map(|name| (ipv6, name)));
+                stale.extend(name(body).map(|name| (family, name)));
             }
         })?;
     }
-    Ok(end(&mut netfilter, stale.iter().map(|(ipv6, name)| (*ipv6, name)))?.0)
+    Ok(end(&mut netfilter, stale.iter().map(|(family, name)| (*family, name)))?.0)
 }
 
 /// A UDP connection.

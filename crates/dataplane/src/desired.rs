@@ -4,15 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_proto::api::{Condition, Health};
+use weft_proto::Family;
+use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::id::NodeId;
 use weft_proto::names::{BRIDGE, VXLAN, bridge_mac, vxlan_mac};
 
-use super::facts::{IP_FORWARD, accept_ra, disable_ipv6, forwarding, rp_filter};
+use super::facts::{IP_FORWARD, accept_ra, disable_ipv6, forwarding, medium, rp_filter};
 use super::intent::{Intent, PodIntent};
 use super::model::{Kind, LinkSpec, Mac, Nexthop, Route, RouteKey, Target};
 use super::peers;
 use super::tunnels::{VXLAN6, device};
+use weft_netlink::devconf::UNKNOWN_MEDIUM;
 
 /// Metric of routes that lead nowhere: after every other one, also of the same destination. A block
 /// may be a single address, and that a pod's.
@@ -82,14 +84,14 @@ pub struct Desired {
 
 impl Desired {
     /// What the node sends to the pod network from, in one of the families.
-    pub(crate) fn source(&self, ipv6: bool) -> Option<IpAddr> {
-        source(self.addrs.iter().map(|(_, net)| net.addr()), ipv6)
+    pub(crate) fn source(&self, family: Family) -> Option<IpAddr> {
+        source(self.addrs.iter().map(|(_, net)| net.addr()), family)
     }
 }
 
 /// The same from the node's own addresses.
-pub fn source(own: impl Iterator<Item = IpAddr>, ipv6: bool) -> Option<IpAddr> {
-    own.filter(|own| own.is_ipv6() == ipv6).min()
+pub fn source(own: impl Iterator<Item = IpAddr>, family: Family) -> Option<IpAddr> {
+    own.filter(|own| Family::of(*own) == family).min()
 }
 
 /// The pods' share of what should be there, by the names of their host ends: changes often, apart
@@ -190,6 +192,7 @@ fn sysctls(intent: &Intent, facts: &NodeFacts, tunnels: &[&str]) -> BTreeMap<Str
     for tunnel in tunnels {
         set(rp_filter(tunnel), filter);
         set(accept_ra(tunnel), "0");
+        set(medium(tunnel), UNKNOWN_MEDIUM);
         // What comes in by a device is forwarded if that one says so. On hardened hosts (CIS
         // benchmark) new ones do not. By the bridge nothing comes in.
         set(format!("net/ipv4/conf/{tunnel}/forwarding"), "1");
@@ -221,6 +224,6 @@ pub(crate) fn has_ports(intent: &Intent) -> bool {
 }
 
 /// A degraded condition.
-pub fn condition(reason: &str, message: String, hint: &str) -> Condition {
+pub fn condition(reason: Reason, message: String, hint: &str) -> Condition {
     Condition::new(Health::Degraded, reason, message, hint)
 }

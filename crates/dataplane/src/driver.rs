@@ -21,7 +21,8 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::poll::{PollFd, PollFlags};
-use weft_proto::api::Condition;
+use weft_proto::Family;
+use weft_proto::api::{Condition, Reason};
 use weft_proto::names::{MIN_MTU, MIN_MTU4};
 
 use super::cleanup::failed;
@@ -67,6 +68,7 @@ pub(crate) struct Sockets {
 }
 
 /// What the kernel should hold.
+#[derive(Default)]
 pub(crate) struct Goal {
     pub(crate) intent: Option<Arc<Intent>>,
     /// The intent before the last one. It is freed only once the last one is in the kernel, since
@@ -82,6 +84,7 @@ pub(crate) struct Goal {
 }
 
 /// What the kernel holds, as far as is known.
+#[derive(Default)]
 pub(crate) struct Seen {
     pub(crate) observed: Observed,
     /// As far as is known, the kernel holds exactly what is desired of peers: it took the last plan
@@ -93,10 +96,11 @@ pub(crate) struct Seen {
     /// The rule set has the chains for host ports.
     pub(crate) port_chains: bool,
     /// Those chains stay until then, even if no pod has a host port any more.
-    pub(crate) ports_until: Instant,
+    pub(crate) ports_until: Option<Instant>,
 }
 
 /// What is told of it.
+#[derive(Default)]
 pub(crate) struct Findings {
     /// Conditions by where they come from.
     pub(crate) conditions: BTreeMap<&'static str, Vec<Condition>>,
@@ -110,7 +114,7 @@ pub(crate) struct Findings {
     /// What the log has said of failures, and of repairs.
     pub(crate) said: LogDedup,
     pub(crate) told_repairs: LogSampler,
-    pub(crate) fights: RepairConflicts,
+    pub(crate) conflicts: RepairConflicts,
 }
 
 /// When the kernel is looked at next.
@@ -130,6 +134,7 @@ pub(crate) struct Schedule {
 }
 
 /// Devices of pods that are gone.
+#[derive(Default)]
 pub(crate) struct Removal {
     pub(crate) reap_at: Option<Instant>,
     pub(crate) reaping: Option<Reaping>,
@@ -172,36 +177,9 @@ impl Driver {
                 nft: Requests::open(NETLINK_NETFILTER).map_err(open("open a netfilter socket"))?,
                 woken,
             },
-            goal: Goal {
-                intent: None,
-                former: None,
-                generation: 0,
-                facts: None,
-                desired: Desired::default(),
-                pods: DesiredPods::default(),
-                ruleset: Ruleset::default(),
-                elements: Elements::new(),
-                mtu: Mtu { value: 0, source: String::new() },
-            },
-            seen: Seen {
-                observed: Observed::default(),
-                clean: false,
-                rules: ObservedRules::default(),
-                rules_behind: false,
-                port_chains: false,
-                ports_until: Instant::now(),
-            },
-            findings: Findings {
-                conditions: BTreeMap::new(),
-                firewall: BTreeSet::new(),
-                errors: Vec::new(),
-                news: false,
-                repairs: 0,
-                last_repair: None,
-                said: LogDedup::default(),
-                told_repairs: LogSampler::default(),
-                fights: RepairConflicts::default(),
-            },
+            goal: Goal::default(),
+            seen: Seen::default(),
+            findings: Findings::default(),
             schedule: Schedule {
                 look_at: Instant::now() + LOOK,
                 sysctl_check_at: Instant::now() + GLANCE,
@@ -211,7 +189,7 @@ impl Driver {
                 cost: Duration::ZERO,
                 broken_off: 0,
             },
-            removal: Removal { reap_at: None, reaping: None, unfinished: Unfinished::default() },
+            removal: Removal::default(),
         };
         driver.observe(true)?;
         if driver.config.lightweight && !tunnels::are_lightweight(&mut driver.sockets.kernel.raw) {
@@ -459,11 +437,12 @@ impl Driver {
         if !intent.ranges.is_empty() {
             let now = Instant::now();
             if has_ports(&intent) {
-                self.seen.ports_until = now + PORTS_STAY;
+                self.seen.ports_until = Some(now + PORTS_STAY);
             }
             // While settling, nothing of an earlier life goes.
             let earlier = || has_host_port(&self.seen.rules.elements);
-            self.seen.port_chains = now < self.seen.ports_until || intent.settling && earlier();
+            let stay = self.seen.ports_until.is_some_and(|until| now < until);
+            self.seen.port_chains = stay || intent.settling && earlier();
             let own = own_addresses(&self.seen.observed, &intent.own);
             self.goal.ruleset = ruleset(Wanted {
                 ranges: &intent.ranges,
@@ -471,13 +450,7 @@ impl Driver {
                 own: own.as_deref(),
                 overlay: overlay4(&self.goal.desired),
                 underlay: &underlay,
-                mesh_port: self.config.mesh_port,
-                vxlan_port: self.config.vxlan_port,
-                encryption: self.config.encryption,
-                encryption_port: self.config.encryption_port,
-                direct_routing: self.config.direct_routing,
-                fast_path: self.config.fast_path,
-                keeps_ports: self.config.keeps_ports,
+                config: &self.config,
             });
         }
         self.want_pods();
@@ -548,7 +521,7 @@ impl Driver {
 
 /// The node's own address in the pod network.
 fn overlay4(desired: &Desired) -> Option<Ipv4Addr> {
-    match desired.source(false)? {
+    match desired.source(Family::V4)? {
         IpAddr::V4(own) => Some(own),
         IpAddr::V6(_) => None,
     }
@@ -568,7 +541,7 @@ fn underlay_conditions(
     let least = if ipv6 { MIN_MTU } else { MIN_MTU4 };
     if mtu.value < least {
         found.push(condition(
-            "MtuTooSmall",
+            Reason::MtuTooSmall,
             format!("overlay MTU {} ({}) is below {least}", mtu.value, mtu.source),
             "raise the MTU of the underlay device; if the variable MTU is set, unset it",
         ));
@@ -586,7 +559,7 @@ fn underlay_conditions(
                 "give the node an address and a default route",
             ),
         };
-        found.push(condition("NoUnderlay", message, hint));
+        found.push(condition(Reason::NoUnderlay, message, hint));
     }
     found
 }

@@ -10,11 +10,11 @@ use weft_netlink::codec::{attr, ip, text, u16_at, u32_at};
 use weft_netlink::nft::batch::is_of_table;
 
 /// A message of nftables is about our table, or about chains of others that may drop pods' packets.
-pub(crate) fn nft_matters(kind: u16, payload: &[u8]) -> bool {
+pub fn nft_matters(kind: u16, payload: &[u8]) -> bool {
     forward_chains::matters(kind & 0xff, payload) || is_of_table(payload, NFT_TABLE)
 }
 
-pub(crate) fn route_matters(kind: u16, payload: &[u8], devices: &[u32], ranges: &[IpNet]) -> bool {
+pub fn route_matters(kind: u16, payload: &[u8], devices: &[u32], ranges: &[IpNet]) -> bool {
     let of_device = |at| u32_at(payload, at).is_some_and(|index| devices.contains(&index));
     match kind {
         16 | 17 => {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use weft_proto::Family;
 use weft_proto::names::{
     BRIDGE, ENCRYPTION_OVERHEAD4, ENCRYPTION_OVERHEAD6, OVERHEAD4, OVERHEAD6, WIREGUARD,
     is_host_ifname,
@@ -22,7 +23,7 @@ pub(crate) const SERVICES: &str = "kube-ipvs0";
 const ETHERNET_MTU: u32 = 1500;
 
 /// Where an MTU comes from, for reports.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Mtu {
     /// Of the overlay.
     pub value: u32,
@@ -58,7 +59,7 @@ pub(crate) fn own_addresses(observed: &Observed, overlay: &[IpAddr]) -> Option<V
 /// IPv4 first. Any other may only have been there earlier than these.
 pub fn steady(observed: &Observed, configured: &[IpAddr]) -> Vec<(String, IpNet)> {
     let found: Vec<_> = if configured.is_empty() {
-        [false, true].into_iter().filter_map(|ipv6| routed(observed, ipv6)).collect()
+        Family::ALL.into_iter().filter_map(|family| routed(observed, family)).collect()
     } else {
         let all = &observed.host.addrs;
         configured.iter().filter_map(|own| all.iter().find(|a| a.1.addr() == *own)).collect()
@@ -81,20 +82,20 @@ pub(crate) fn addresses(host: &HostFacts) -> impl Iterator<Item = IpAddr> {
 pub(crate) fn lasting(host: &HostFacts) -> Vec<IpAddr> {
     let stays = |net: &IpNet| !host.deprecated.contains(&net.addr());
     let others = own(host).filter(|(_, net, global)| *global && stays(net));
-    let others: BTreeSet<_> = others.map(|(dev, net, _)| (dev, net.addr().is_ipv6())).collect();
+    let others: BTreeSet<_> = others.map(|(dev, net, _)| (dev, Family::of_net(net))).collect();
     own(host)
-        .filter(|(dev, net, _)| stays(net) || !others.contains(&(dev, net.addr().is_ipv6())))
+        .filter(|(dev, net, _)| stays(net) || !others.contains(&(dev, Family::of_net(net))))
         .map(|(_, net, _)| net.addr())
         .collect()
 }
 
 /// The address that goes with the default route: the one it names, on whatever device that is,
 /// else one of its device.
-fn routed(observed: &Observed, ipv6: bool) -> Option<&(String, IpNet, bool)> {
+fn routed(observed: &Observed, family: Family) -> Option<&(String, IpNet, bool)> {
     let host = &observed.host;
-    let ways = || host.defaults.iter().filter(|(six, ..)| *six == ipv6);
+    let ways = || host.defaults.iter().filter(|way| way.0 == family);
     let (_, metric, dev, src) = ways().min_by_key(|(_, metric, ..)| *metric)?;
-    let global = || host.addrs.iter().filter(|a| a.2 && a.1.addr().is_ipv6() == ipv6);
+    let global = || host.addrs.iter().filter(|a| a.2 && Family::of_net(&a.1) == family);
     if let Some(named) = global().find(|(_, net, _)| Some(net.addr()) == *src) {
         return Some(named);
     }
@@ -123,7 +124,8 @@ pub(crate) fn routers<'a>(
     host: &'a HostFacts,
     underlay: Option<&'a str>,
 ) -> impl Iterator<Item = &'a str> {
-    let defaults = host.defaults.iter().filter(|(ipv6, ..)| *ipv6).map(|(_, _, dev, _)| &**dev);
+    let defaults = host.defaults.iter().filter(|(family, ..)| *family == Family::V6);
+    let defaults = defaults.map(|(_, _, dev, _)| &**dev);
     let lent = host.lent.iter().map(String::as_str);
     let all = underlay.into_iter().chain(defaults).chain(lent).filter(|dev| *dev != "lo");
     all.chain(["default"]).collect::<BTreeSet<_>>().into_iter()
@@ -141,6 +143,11 @@ pub fn accept_ra(dev: &str) -> String {
 /// The setting that says whether IPv4 comes in by a device only if a route leads to the sender.
 pub(crate) fn rp_filter(dev: &str) -> String {
     format!("net/ipv4/conf/{dev}/rp_filter")
+}
+
+/// The setting that says for whom other devices answer ARP.
+pub(crate) fn medium(dev: &str) -> String {
+    format!("net/ipv4/conf/{dev}/medium_id")
 }
 
 /// The setting that says whether a device does without IPv6.
@@ -186,10 +193,12 @@ fn ailing(observed: &Observed, device: &str) -> Option<String> {
     (!all.is_empty()).then(|| all.into_iter().collect::<Vec<_>>().join(", "))
 }
 
-/// Bytes that a packet of a pod grows by on its way to another node.
-pub fn overhead(ipv6: bool, encryption: EncryptionMode) -> u32 {
-    let (tunnel, encrypted) =
-        if ipv6 { (OVERHEAD6, ENCRYPTION_OVERHEAD6) } else { (OVERHEAD4, ENCRYPTION_OVERHEAD4) };
+/// Bytes that a packet of a pod grows by on its way to another node, over an underlay of this family.
+pub fn overhead(underlay: Family, encryption: EncryptionMode) -> u32 {
+    let (tunnel, encrypted) = match underlay {
+        Family::V4 => (OVERHEAD4, ENCRYPTION_OVERHEAD4),
+        Family::V6 => (OVERHEAD6, ENCRYPTION_OVERHEAD6),
+    };
     if encryption == EncryptionMode::Off { tunnel } else { tunnel + encrypted }
 }
 
@@ -221,7 +230,7 @@ pub(crate) fn node_facts(
     let own = underlay(observed, &config.underlay);
     let device = own.first().map(|(dev, _)| dev.clone());
     let ipv6 = peers_ipv6 || own.first().is_some_and(|(_, net)| net.addr().is_ipv6());
-    let overhead = overhead(ipv6, config.encryption);
+    let overhead = overhead(Family::from_flag(ipv6), config.encryption);
     let mtu = mtu(observed, device.as_deref(), overhead, config.mtu);
     let sysctl = |path: &str| observed.sysctls.get(path).map(String::as_str);
     let facts = NodeFacts {

@@ -16,20 +16,21 @@ pub mod cleanup;
 mod conntrack;
 pub mod desired;
 mod driver;
-mod events;
+#[doc(hidden)]
+pub mod events;
 pub mod facts;
 pub(crate) mod fastpath;
 mod firewall;
-mod foreign;
 #[doc(hidden)]
-pub mod fuzzing;
+pub mod foreign;
 mod handle;
 pub mod host_parameters;
 pub mod intent;
 pub mod model;
 mod mtu;
 mod netlink;
-mod observe;
+#[doc(hidden)]
+pub mod observe;
 pub mod peers;
 pub mod plan;
 mod reaper;
@@ -45,8 +46,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 pub(crate) use apply::{BATCH, OpError, batch, route_header};
-pub use cleanup::failed;
-pub use cleanup::{attached, cleanup, overlaps};
+pub use cleanup::{attached, cleanup, failed, overlaps};
 pub use handle::{Dataplane, DataplaneHandle, WiredPod};
 pub use observe::link_named;
 pub use refusal::AGAIN;

@@ -8,10 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
+use weft_proto::Family;
 use weft_proto::attachment::Alias;
 use weft_proto::names::{POD_GROUP, VXLAN, format_mac, is_host_ifname};
 
 use super::facts::{IP_FORWARD, accept_ra, rp_filter};
+use weft_netlink::devconf::Conf;
 
 /// A MAC address.
 pub(crate) type Mac = [u8; 6];
@@ -53,16 +55,8 @@ pub struct Link {
     pub has_master: bool,
     /// Group: [`POD_GROUP`] for host ends.
     pub group: u32,
-    /// IPv4 that comes in by it is forwarded.
-    pub forwards: bool,
-    /// For it, 127.0.0.0/8 is a network like any other.
-    pub local_net: bool,
-    /// Who asks there for a MAC gets no answer, and is not noted as a neighbour.
-    pub ignores_arp: bool,
-    /// IPv4 comes in by it only if a route leads to the sender: a lookup for each packet.
-    pub rp_filter: bool,
-    /// Routers of IPv6 that advertise themselves there are believed.
-    pub accepts_ra: bool,
+    /// How it treats packets.
+    pub conf: Conf,
 }
 
 impl Link {
@@ -104,8 +98,8 @@ impl Via {
 /// A nexthop object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Nexthop {
-    /// Its gateway is an IPv6 address.
-    pub ipv6: bool,
+    /// That of its gateway.
+    pub family: Family,
     /// Where to.
     pub via: Via,
 }
@@ -210,7 +204,7 @@ pub enum Op {
     /// Makes or replaces the route to a pod of this node.
     SetPodRoute(IpNet, PodRoute),
     /// Removes a default route that leads to a device of ours.
-    DelDefault(StrayDefault),
+    DelDefault(DhcpDefault),
     /// Writes a sysctl (path below `/proc/sys/`).
     SetSysctl(String, String),
 }
@@ -248,8 +242,8 @@ impl std::fmt::Display for HostRoute {
 /// Facts about the host that are not ours, but decide what ours should be.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostFacts {
-    /// Devices of the default routes: (IPv6, metric, device, preferred source).
-    pub defaults: Vec<(bool, u32, String, Option<IpAddr>)>,
+    /// Devices of the default routes: (family, metric, device, preferred source).
+    pub defaults: Vec<(Family, u32, String, Option<IpAddr>)>,
     /// Devices with a default route that a router advertised.
     pub advertised: BTreeSet<String>,
     /// Devices with an IPv6 address that runs out unless a router, or DHCP, renews it.
@@ -263,19 +257,19 @@ pub struct HostFacts {
     pub routes: Vec<HostRoute>,
     /// What is the node's own by a route alone, and on no device: as clouds' agents do it.
     pub local: Vec<IpNet>,
-    /// Default routes that nobody has a reason for.
-    pub strays: BTreeSet<StrayDefault>,
+    /// Default routes to devices of ours.
+    pub dhcp_defaults: BTreeSet<DhcpDefault>,
     /// IPv6 is forwarded since we turned that on.
     pub forwards_by_us: bool,
 }
 
 /// A default route to a device of ours: a client of DHCP has taken that for a network card.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct StrayDefault {
+pub struct DhcpDefault {
     /// The device.
     pub dev: String,
-    /// It is of IPv6.
-    pub ipv6: bool,
+    /// Its family.
+    pub family: Family,
     /// Its metric.
     pub metric: u32,
 }
@@ -288,7 +282,7 @@ pub struct Observed {
     /// Addresses of our devices, and whether they come without a prefix route.
     pub addrs: BTreeMap<(String, IpNet), bool>,
     /// Addresses that a client of DHCP has given to devices of ours.
-    pub strays: BTreeSet<(String, IpNet)>,
+    pub dhcp_addrs: BTreeSet<(String, IpNet)>,
     /// Devices that have [`HOLD`].
     pub held: BTreeSet<String>,
     /// Permanent neighbours on the devices of tunnels, and on pods' host ends.
@@ -332,8 +326,13 @@ impl Observed {
             Op::SetHostEnd(name, end) => {
                 if let Some(link) = self.links.get_mut(name) {
                     (link.mac, link.group, link.up) = (end.mac, POD_GROUP, true);
-                    (link.forwards, link.local_net) = (true, end.local_net);
-                    (link.ignores_arp, link.rp_filter) = (!end.answers_arp, false);
+                    link.conf = Conf {
+                        forwards: true,
+                        local_net: end.local_net,
+                        ignores_arp: !end.answers_arp,
+                        rp_filter: false,
+                        ..link.conf
+                    };
                     link.has_master = false;
                 }
                 self.neighs.retain(|(dev, _), _| dev != name);
@@ -378,8 +377,8 @@ impl Observed {
             Op::SetPodRoute(net, route) => {
                 self.pod_routes.insert(*net, route.clone());
             }
-            Op::DelDefault(stray) => {
-                self.host.strays.remove(stray);
+            Op::DelDefault(route) => {
+                self.host.dhcp_defaults.remove(route);
             }
             Op::SetSysctl(path, value) => {
                 self.set_sysctl(path, value != "0");
@@ -392,23 +391,23 @@ impl Observed {
     fn set_sysctl(&mut self, path: &str, on: bool) {
         if path == IP_FORWARD {
             // The kernel sets that of every device as well.
-            self.links.values_mut().for_each(|link| link.forwards = on);
+            self.links.values_mut().for_each(|link| link.conf.forwards = on);
         }
         let Some(dev) = device_of(path) else { return };
         let Some(link) = self.links.get_mut(dev) else { return };
         if path == accept_ra(dev) {
-            link.accepts_ra = on;
+            link.conf.accepts_ra = on;
         } else if path == rp_filter(dev) {
-            link.rp_filter = on;
+            link.conf.rp_filter = on;
         }
     }
 
     /// Pods' host ends that go: the kernel takes everything on them along.
     pub(crate) fn drop_host_ends(&mut self, gone: &BTreeSet<String>) {
         self.links.retain(|name, _| !gone.contains(name));
-        self.strays.retain(|(dev, _)| !gone.contains(dev));
+        self.dhcp_addrs.retain(|(dev, _)| !gone.contains(dev));
         self.held.retain(|dev| !gone.contains(dev));
-        self.host.strays.retain(|stray| !gone.contains(&stray.dev));
+        self.host.dhcp_defaults.retain(|route| !gone.contains(&route.dev));
         self.neighs.retain(|(dev, _), _| !gone.contains(dev));
         self.pod_routes.retain(|_, route| !gone.contains(&route.dev));
     }
@@ -434,8 +433,8 @@ impl Observed {
     fn drop_addr(&mut self, dev: &str, net: IpNet) {
         let key = (dev.to_owned(), net);
         self.addrs.remove(&key);
-        self.strays.remove(&key);
-        let left = self.addrs.keys().chain(&self.strays).filter(|(other, _)| other == dev);
+        self.dhcp_addrs.remove(&key);
+        let left = self.addrs.keys().chain(&self.dhcp_addrs).filter(|(other, _)| other == dev);
         let left: Vec<_> = left.map(|(_, net)| net.addr()).collect();
         let address = net.addr();
         if left.contains(&address) {
@@ -472,11 +471,7 @@ impl Link {
             alias: None,
             has_master: false,
             group: 0,
-            forwards: true,
-            local_net: false,
-            ignores_arp: false,
-            rp_filter: false,
-            accepts_ra: false,
+            conf: Conf { forwards: true, ..Conf::default() },
         }
     }
 }
@@ -538,7 +533,7 @@ impl std::fmt::Display for Op {
             Self::SetRoute((net, _), _) => write!(f, "set route {net}"),
             Self::DelPodRoute(net, dev) => write!(f, "delete pod route {net} from {dev}"),
             Self::SetPodRoute(net, route) => write!(f, "set pod route {net} on {}", route.dev),
-            Self::DelDefault(stray) => write!(f, "{DEL_DEFAULT}{}", stray.dev),
+            Self::DelDefault(route) => write!(f, "{DEL_DEFAULT}{}", route.dev),
             Self::SetSysctl(path, value) => write!(f, "write {value} to /proc/sys/{path}"),
         }
     }

@@ -1,6 +1,7 @@
 //! An MTU that was set by hand, and is larger than what the network between the nodes carries.
 
-use weft_proto::api::Condition;
+use weft_proto::Family;
+use weft_proto::api::{Condition, Reason};
 
 use super::DataplaneConfig;
 use super::desired::{NodeFacts, condition};
@@ -17,7 +18,7 @@ pub(crate) fn too_large(
 ) -> Option<Condition> {
     let (set, device) = (config.mtu?, facts.device.as_deref()?);
     let ipv6 = ipv6 || facts.underlay.first().is_some_and(|own| own.addr().is_ipv6());
-    let room = overhead(ipv6, config.encryption);
+    let room = overhead(Family::from_flag(ipv6), config.encryption);
     let most = mtu(observed, Some(device), room, None).value;
     let links = carriers(observed, device).into_iter();
     let (mtu, device) = links.filter_map(|dev| Some((observed.links.get(dev)?.mtu, dev))).min()?;
@@ -25,7 +26,7 @@ pub(crate) fn too_large(
         return None;
     }
     Some(condition(
-        "MtuTooLarge",
+        Reason::MtuTooLarge,
         format!("MTU is set to {set}; {device} carries {mtu}, so {most} at most"),
         &format!(
             "take MTU away from all agents, in Kubernetes by `kubectl -n kube-system set env \
@@ -59,7 +60,7 @@ mod tests {
         for (dev, mtu) in devices {
             let link = Link { mtu: *mtu, ..link(Kind::Other(String::new())) };
             seen.links.insert((*dev).to_owned(), link);
-            seen.host.defaults.push((false, 0, (*dev).to_owned(), None));
+            seen.host.defaults.push((Family::V4, 0, (*dev).to_owned(), None));
             seen.host.addrs.push(((*dev).to_owned(), "192.0.2.1/24".parse().unwrap(), true));
         }
         let (facts, _) = node_facts(&config, &seen, false);
@@ -71,7 +72,7 @@ mod tests {
         let ethernet = [("eth0", 1500)];
         for set in [9000, 1500, 1451] {
             let found = told(Some(set), &ethernet, EncryptionMode::Off).unwrap();
-            assert_eq!((&*found.reason, found.health), ("MtuTooLarge", Health::Degraded));
+            assert_eq!((&found.reason, found.health), (&Reason::MtuTooLarge, Health::Degraded));
             assert!(found.message.contains("eth0 carries 1500, so 1450 at most"), "{found:?}");
         }
         assert_eq!(told(Some(1450), &ethernet, EncryptionMode::Off), None);

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
 use nix::libc::{NUD_PERMANENT, RTM_GETLINK, RTM_GETNEIGH};
+use weft_proto::Family;
 use weft_proto::attachment::Alias;
 use weft_proto::names::{RT_PROTOCOL, VNI, VXLAN, is_host_ifname};
 
@@ -16,7 +17,7 @@ use crate::addresses;
 use weft_netlink::codec::{
     AF_BRIDGE, AF_INET, AF_INET6, Writer, attr, attrs, ip, text, u16_at, u32_at,
 };
-use weft_netlink::devconf::{self, IFLA_AF_SPEC};
+use weft_netlink::devconf::{self, Conf, IFLA_AF_SPEC};
 use weft_netlink::lists::joined;
 use weft_netlink::socket::{Refused, Requests};
 
@@ -94,7 +95,7 @@ fn links(route: &mut Requests, found: &mut BTreeMap<String, Link>) -> Result<(),
     route.dump(RTM_GETLINK, ask, |_, payload| found.extend(parse_link(payload)))
 }
 
-pub(crate) fn parse_link(payload: &[u8]) -> Option<(String, Link)> {
+pub fn parse_link(payload: &[u8]) -> Option<(String, Link)> {
     let index = u32_at(payload, 4)?;
     let flags = u32_at(payload, 8)?;
     let mut name = None;
@@ -108,11 +109,7 @@ pub(crate) fn parse_link(payload: &[u8]) -> Option<(String, Link)> {
         alias: None,
         has_master: false,
         group: 0,
-        forwards: false,
-        local_net: false,
-        ignores_arp: false,
-        rp_filter: false,
-        accepts_ra: false,
+        conf: Conf::default(),
     };
     for (kind, value) in attrs(payload.get(16..)?) {
         match kind {
@@ -129,12 +126,7 @@ pub(crate) fn parse_link(payload: &[u8]) -> Option<(String, Link)> {
                 };
             }
             20 => link.alias = Alias::parse(&text(value)),
-            IFLA_AF_SPEC => {
-                let conf = devconf::read(value);
-                (link.forwards, link.local_net) = (conf.forwards, conf.local_net);
-                (link.ignores_arp, link.rp_filter) = (conf.ignores_arp, conf.rp_filter);
-                link.accepts_ra = conf.accepts_ra;
-            }
+            IFLA_AF_SPEC => link.conf = devconf::read(value),
             27 => link.group = u32_at(value, 0)?,
             _ => {}
         }
@@ -176,7 +168,7 @@ fn neighbours(
     Ok(())
 }
 
-pub(crate) fn parse_neigh<'a>(
+pub fn parse_neigh<'a>(
     payload: &[u8],
     names: &BTreeMap<u32, &'a str>,
 ) -> Option<(&'a str, u16, IpAddr, Mac)> {
@@ -227,7 +219,7 @@ fn nexthops(
                 let ours = payload.get(2) == Some(&RT_PROTOCOL);
                 // Ours by its number, but not as we write it: to be replaced.
                 let via = || Via::Tunnel { dst: Ipv4Addr::UNSPECIFIED.into() };
-                let other = || Nexthop { ipv6: false, via: via() };
+                let other = || Nexthop { family: Family::V4, via: via() };
                 let nexthop = ours.then(|| parse_nexthop(payload, names).unwrap_or_else(other));
                 found.push((id, nexthop));
             },
@@ -242,8 +234,8 @@ fn nexthops(
     Ok(())
 }
 
-pub(crate) fn parse_nexthop(payload: &[u8], names: &BTreeMap<u32, &str>) -> Option<Nexthop> {
-    let ipv6 = *payload.first()? == AF_INET6;
+pub fn parse_nexthop(payload: &[u8], names: &BTreeMap<u32, &str>) -> Option<Nexthop> {
+    let family = Family::from_flag(*payload.first()? == AF_INET6);
     let body = payload.get(8..)?;
     let dev = *names.get(&u32_at(attr(body, 5)?, 0)?)?;
     let gateway = ip(attr(body, 6)?)?;
@@ -260,5 +252,5 @@ pub(crate) fn parse_nexthop(payload: &[u8], names: &BTreeMap<u32, &str>) -> Opti
         Some(_) => return None,
         None => Via::Direct { dev: dev.to_owned(), gateway },
     };
-    Some(Nexthop { ipv6, via })
+    Some(Nexthop { family, via })
 }

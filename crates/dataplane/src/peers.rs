@@ -8,6 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use weft_proto::Family;
+use weft_proto::api::Reason;
 use weft_proto::id::NodeId;
 use weft_proto::names::{BRIDGE, vxlan_gateway, vxlan_mac};
 
@@ -40,7 +42,7 @@ pub(crate) fn add<'a>(
         ids.clear();
         if facts.underlay.iter().any(|own| own.addr() == peer.underlay) {
             out.conditions.push(condition(
-                "PeerIsSelf",
+                Reason::PeerIsSelf,
                 format!("peer {node} says its address is {}, which is this node's", peer.underlay),
                 "give every node an address of its own (on Kubernetes the kubelet's --node-ip); \
                  take NODE_IP out of a DaemonSet, where it counts for every node",
@@ -50,15 +52,15 @@ pub(crate) fn add<'a>(
         for block in &peer.blocks {
             if !out.ranges.iter().any(|range| range.contains(block)) {
                 out.conditions.push(condition(
-                    "BlockOutsideRange",
+                    Reason::BlockOutsideRange,
                     format!("block {block} of peer {node} is outside the pod network"),
                     "set the same IPALLOC_RANGE on every node",
                 ));
                 continue;
             }
-            let ipv6 = block.addr().is_ipv6();
-            let mut via = via(peer.underlay, ipv6, facts);
-            let gateway = vxlan_gateway(peer.underlay, ipv6);
+            let family = Family::of_net(block);
+            let mut via = via(peer.underlay, family, facts);
+            let gateway = vxlan_gateway(peer.underlay, family);
             if let Via::Tunnel { dst } = via {
                 let (dev, mac) = (device(facts.lightweight, dst), vxlan_mac(&node.0));
                 if !facts.lightweight {
@@ -72,25 +74,25 @@ pub(crate) fn add<'a>(
                 }
             }
             // IPv4 blocks may go through an IPv6 gateway.
-            let nexthop = Nexthop { ipv6: gateway.is_ipv6(), via };
-            let first = nexthop_hash(&node.0, nexthop.ipv6);
+            let nexthop = Nexthop { family: Family::of(gateway), via };
+            let first = nexthop_hash(&node.0, nexthop.family);
             let id = nexthop_id(first, &nexthop, &out.nexthops);
             out.contended |= id != first;
             if !ids.contains(&id) {
                 ids.push(id);
                 out.contended |= out.nexthops.insert(id, nexthop).is_some();
             }
-            let route = Route { to: Target::Nexthop(id), src: out.source(ipv6) };
+            let route = Route { to: Target::Nexthop(id), src: out.source(family) };
             let before = out.routes.insert((block.trunc(), metric(block)), route);
             out.contended |= before.is_some();
         }
     }
 }
 
-fn via(underlay: IpAddr, ipv6: bool, facts: &NodeFacts) -> Via {
+fn via(underlay: IpAddr, family: Family, facts: &NodeFacts) -> Via {
     let on_link = facts.underlay.iter().any(|own| own.contains(&underlay));
     match &facts.device {
-        Some(dev) if facts.direct_routing && on_link && underlay.is_ipv6() == ipv6 => {
+        Some(dev) if facts.direct_routing && on_link && Family::of(underlay) == family => {
             Via::Direct { dev: dev.clone(), gateway: underlay }
         }
         _ => Via::Tunnel { dst: underlay },
@@ -100,9 +102,9 @@ fn via(underlay: IpAddr, ipv6: bool, facts: &NodeFacts) -> Via {
 const BASE: u32 = 0x4000_0000;
 
 /// An id that stays with the peer: a hash of who and which family, in a range of ours.
-fn nexthop_hash(node: &[u8; 16], ipv6: bool) -> u32 {
+fn nexthop_hash(node: &[u8; 16], family: Family) -> u32 {
     let mut hash = 0x811c_9dc5_u32;
-    for byte in node.iter().chain(&[u8::from(ipv6)]) {
+    for byte in node.iter().chain(&[u8::from(family.is_ipv6())]) {
         hash = (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
     }
     BASE | (hash & 0x3fff_ffff)

@@ -10,7 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_proto::api::{Condition, Health};
+use weft_host::merge_join::merge_join;
+use weft_proto::Family;
+use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN, is_host_ifname};
 
 use super::desired::{Desired, DesiredPods, condition, host_net};
@@ -40,7 +42,7 @@ pub fn plan(desired: &Desired, pods: &DesiredPods, observed: &Observed, settling
     let usable = |name: &str| !foreign.contains(name);
     let mut now = Cow::Borrowed(observed);
     links(desired, &usable, settling, &mut now, &mut out.ops);
-    strays(&mut now, &mut out.ops);
+    undo_dhcp(&mut now, &mut out.ops);
     let parameters = sysctls(desired, observed, &now, &usable);
     for op in &parameters {
         now.to_mut().apply(op);
@@ -108,7 +110,7 @@ fn foreign_links(observed: &Observed, conditions: &mut Vec<Condition>) -> BTreeS
             conditions.push(Condition::new(
                 // Without the bridge no pod can start.
                 if name == BRIDGE { Health::Broken } else { Health::Degraded },
-                "ForeignDevice",
+                Reason::ForeignDevice,
                 format!("device {name} exists and is not ours ({:?})", link.kind),
                 format!("rename or delete it: `ip link del {name}`"),
             ));
@@ -163,13 +165,13 @@ fn links(
 
 /// What clients of DHCP have done to devices of ours. It goes also while settling: a default route to a
 /// pod may cut off the node. With its last address, the device of a pod would lose the route there.
-fn strays(now: &mut Cow<'_, Observed>, ops: &mut Vec<Op>) {
-    let defaults = now.host.strays.iter().cloned().map(Op::DelDefault);
-    let ipv4 = now.strays.iter().filter(|(_, net)| net.addr().is_ipv4());
+fn undo_dhcp(now: &mut Cow<'_, Observed>, ops: &mut Vec<Op>) {
+    let defaults = now.host.dhcp_defaults.iter().cloned().map(Op::DelDefault);
+    let ipv4 = now.dhcp_addrs.iter().filter(|(_, net)| net.addr().is_ipv4());
     let last: BTreeSet<_> = ipv4.map(|(dev, _)| dev).filter(|dev| is_host_ifname(dev)).collect();
     let held = last.into_iter().filter(|dev| !now.held.contains(*dev));
     let held = held.map(|dev| Op::Hold(dev.clone()));
-    let addresses = now.strays.iter().map(|(dev, net)| Op::DelAddr(dev.clone(), *net));
+    let addresses = now.dhcp_addrs.iter().map(|(dev, net)| Op::DelAddr(dev.clone(), *net));
     let gone: Vec<_> = defaults.chain(held).chain(addresses).collect();
     for op in &gone {
         now.to_mut().apply(op);
@@ -186,7 +188,7 @@ fn sysctls(
     let is_new = |path: &str| {
         DEVICES.iter().any(|dev| {
             let made = !before.links.contains_key(*dev) || !now.links.contains_key(*dev);
-            made && usable(dev) && path.contains(&format!("/{dev}/"))
+            made && usable(dev) && path.split('/').any(|part| part == *dev)
         })
     };
     // With `forwarding` the kernel drops default routes that came from router advertisements,
@@ -221,9 +223,12 @@ fn stale_peers(desired: &Desired, host: &BTreeSet<IpNet>, now: &Observed, ops: &
     ops.extend(now.routes.keys().filter(|key| !wanted(key)).map(|key| Op::DelRoute(*key)));
     let unused = now.nexthops.keys().filter(|id| !desired.nexthops.contains_key(id));
     ops.extend(unused.map(|id| Op::DelNexthop(*id)));
-    for (dev, ip) in now.neighs.keys() {
-        if is_tunnel(dev) && !desired.neighs.contains_key(&(dev.as_str(), *ip)) {
-            ops.push(Op::DelNeigh(dev.clone(), *ip));
+    let there = now.neighs.keys().filter(|(dev, _)| is_tunnel(dev));
+    let there = there.map(|(dev, ip)| ((dev.as_str(), *ip), ()));
+    let right = desired.neighs.iter().map(|((dev, ip), _)| ((*dev, *ip), ()));
+    for ((dev, ip), found, wanted) in merge_join(there, right) {
+        if found.is_some() && wanted.is_none() {
+            ops.push(Op::DelNeigh(dev.to_owned(), ip));
         }
     }
     for (dev, mac) in now.forwarding.keys() {
@@ -335,7 +340,7 @@ fn wire_pods(
             let origin = link.alias.as_ref().and_then(|alias| alias.origin.as_ref());
             place = Some((name.as_str(), origin.map_or(pod.mac, |origin| origin.mac)));
             // This can wait: the rules let no advertisement of a pod in.
-            if link.accepts_ra {
+            if link.conf.accepts_ra {
                 last.push(Op::SetSysctl(accept_ra(name), "0".to_owned()));
             }
             let end = HostEnd {
@@ -347,7 +352,7 @@ fn wire_pods(
                 let set = Op::SetHostEnd(name.clone(), end);
                 now.to_mut().apply(&set);
                 ops.push(set);
-            } else if link.rp_filter {
+            } else if link.conf.rp_filter {
                 // systemd sets it for every new device, a moment after that is there. The rules
                 // know the pod's address.
                 last.push(Op::SetSysctl(rp_filter(name), "0".to_owned()));
@@ -361,14 +366,14 @@ fn wire_pods(
     let now: &Observed = now;
     let wired = || places.iter().filter_map(|(net, place)| place.map(|at| (*net, at)));
     for (net, (dev, _)) in wired() {
-        let ipv6 = net.addr().is_ipv6();
+        let family = Family::of_net(&net);
         // As long as the node has no address of its own, any is right.
-        let src = desired.source(ipv6);
+        let src = desired.source(family);
         let is_right = |found: &PodRoute| found.dev == dev && (src.is_none() || found.src == src);
         if now.pod_routes.get(&net).is_some_and(is_right) {
             continue;
         }
-        if ipv6 {
+        if family == Family::V6 {
             // Where new devices have no IPv6, or somebody has just switched it off for all.
             ops.push(Op::SetSysctl(disable_ipv6(dev), "0".to_owned()));
         }
@@ -387,10 +392,10 @@ fn wire_pods(
 fn is_host_end(link: &Link, wanted: HostEnd) -> bool {
     (link.mac, link.group) == (wanted.mac, POD_GROUP)
         && link.up
-        && link.forwards
-        && link.ignores_arp != wanted.answers_arp
+        && link.conf.forwards
+        && link.conf.ignores_arp != wanted.answers_arp
         && !link.has_master
-        && (link.local_net || !wanted.local_net)
+        && (link.conf.local_net || !wanted.local_net)
 }
 
 /// Stale is only what no pod wants, or what it has elsewhere: a look may see the shim's work half
@@ -419,7 +424,7 @@ fn peers(desired: &Desired, host: &BTreeSet<IpNet>, now: &Observed, out: &mut Pl
     for (id, nexthop) in &desired.nexthops {
         if now.foreign_nexthops.contains(id) {
             out.conditions.push(condition(
-                "ForeignNexthop",
+                Reason::ForeignNexthop,
                 format!("nexthop object {id} belongs to another program"),
                 &format!("remove it: `ip nexthop del id {id}`"),
             ));
@@ -444,14 +449,14 @@ fn peers(desired: &Desired, host: &BTreeSet<IpNet>, now: &Observed, out: &mut Pl
     }
     for route in foreign {
         out.conditions.push(condition(
-            "RouteOverlap",
+            Reason::RouteOverlap,
             format!("{route} is inside the pod network: its packets do not reach pods"),
             &format!("remove it: `ip route del {}`", route.net),
         ));
     }
     for (dev, net, _) in now.host.addrs.iter().filter(|(_, net, _)| inside(&net.addr().into())) {
         out.conditions.push(condition(
-            "RangeOverlap",
+            Reason::RangeOverlap,
             format!("address {net} of {dev} is inside the pod network: a pod may have it, too"),
             &format!("give {dev} an address outside the pod network"),
         ));

@@ -4,7 +4,7 @@ use nix::libc::{
     EACCES, EADDRINUSE, EAFNOSUPPORT, EEXIST, EMFILE, ENFILE, ENOBUFS, ENOENT, ENOMEM, EOPNOTSUPP,
     EPERM, EPROTONOSUPPORT,
 };
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Health, Reason};
 
 use super::DataplaneError;
 use super::apply::OpError;
@@ -97,7 +97,7 @@ pub(crate) fn condition_of(error: &DataplaneError) -> Condition {
 }
 
 fn refused(message: String, hint: &str) -> Condition {
-    Condition::new(Health::Broken, "KernelRefused", message, hint)
+    Condition::new(Health::Broken, Reason::KernelRefused, message, hint)
 }
 
 /// A reason and what helps, for messages.
@@ -107,6 +107,8 @@ pub(crate) fn with_advice(why: &Refused, advice: Option<&str>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use weft_proto::Family;
+
     use std::net::Ipv4Addr;
 
     use weft_proto::names::VXLAN;
@@ -131,7 +133,7 @@ mod tests {
         assert!(hint(address("fd00:32::1/64"), ENOMEM).contains("memory"));
         assert_eq!(hint(address("10.32.0.1/12"), EOPNOTSUPP), AGAIN);
         let via = Via::Tunnel { dst: Ipv4Addr::LOCALHOST.into() };
-        let nexthop = Op::SetNexthop(1, Nexthop { ipv6: false, via });
+        let nexthop = Op::SetNexthop(1, Nexthop { family: Family::V4, via });
         assert!(hint(nexthop, EOPNOTSUPP).contains("CONFIG_LWTUNNEL"));
     }
 

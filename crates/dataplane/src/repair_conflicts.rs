@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use weft_proto::api::Condition;
+use weft_proto::api::{Condition, Reason};
 
 use super::desired::condition;
 use super::model::{DEL_DEFAULT, Link, Op};
@@ -90,7 +90,7 @@ impl RepairConflicts {
         };
         let by_dhcp = fought.iter().any(|((what, _), _)| what.starts_with(DEL_DEFAULT));
         Some(condition(
-            "KernelFight",
+            Reason::KernelFight,
             format!(
                 "another program keeps changing what weft keeps in the kernel: in the last \
                  minute weft had to {}{more}",
@@ -112,10 +112,12 @@ impl RepairConflicts {
 
 #[cfg(test)]
 mod tests {
+    use weft_proto::Family;
+
     use ipnet::IpNet;
     use weft_proto::names::host_ifname;
 
-    use super::super::model::{Kind, LinkSpec, Observed, PodRoute, StrayDefault};
+    use super::super::model::{DhcpDefault, Kind, LinkSpec, Observed, PodRoute};
     use super::*;
 
     fn route(n: u32) -> Repair {
@@ -126,39 +128,39 @@ mod tests {
     fn one_thing_again_and_again_is_a_fight() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let mut fights = RepairConflicts::default();
+        let mut conflicts = RepairConflicts::default();
         for second in 0..4 {
-            fights.note(at(second), [route(40), route(40)]);
+            conflicts.note(at(second), [route(40), route(40)]);
         }
-        assert_eq!(fights.condition(at(4)), None);
+        assert_eq!(conflicts.condition(at(4)), None);
         // Many different things once, as after a flush, are an accident.
         for n in 0..2000 {
-            fights.note(at(5), [route(100 + n), ("set host end wefta".to_owned(), n)]);
+            conflicts.note(at(5), [route(100 + n), ("set host end wefta".to_owned(), n)]);
         }
-        assert_eq!(fights.condition(at(5)), None);
-        assert!(fights.repairs.len() <= MOST);
-        fights.note(at(6), [route(40)]);
-        let told = fights.condition(at(6)).unwrap();
-        assert_eq!(told.reason, "KernelFight");
+        assert_eq!(conflicts.condition(at(5)), None);
+        assert!(conflicts.repairs.len() <= MOST);
+        conflicts.note(at(6), [route(40)]);
+        let told = conflicts.condition(at(6)).unwrap();
+        assert_eq!(told.reason, Reason::KernelFight);
         assert!(told.message.contains("`set route 40` 5 times"), "{}", told.message);
         // A minute after most of it, it is over.
-        assert_eq!(fights.condition(at(64)), None);
-        assert_eq!(fights.condition(at(200)), None);
-        assert!(fights.repairs.is_empty());
+        assert_eq!(conflicts.condition(at(64)), None);
+        assert_eq!(conflicts.condition(at(200)), None);
+        assert!(conflicts.repairs.is_empty());
     }
 
     #[test]
     fn who_fights_with_a_client_of_dhcp_is_told_how_to_stop_it() {
         let hint = |op: &Op| {
-            let (mut fights, start) = (RepairConflicts::default(), Instant::now());
+            let (mut conflicts, start) = (RepairConflicts::default(), Instant::now());
             for second in 0..5 {
                 let repair = repair(op, &BTreeMap::new(), false);
-                fights.note(start + Duration::from_secs(second), repair);
+                conflicts.note(start + Duration::from_secs(second), repair);
             }
-            fights.condition(start + Duration::from_secs(5)).unwrap().hint
+            conflicts.condition(start + Duration::from_secs(5)).unwrap().hint
         };
-        let stray = StrayDefault { dev: "weft-vx".to_owned(), ipv6: false, metric: 205 };
-        assert!(hint(&Op::DelDefault(stray)).contains("denyinterfaces weft*"));
+        let route = DhcpDefault { dev: "weft-vx".to_owned(), family: Family::V4, metric: 205 };
+        assert!(hint(&Op::DelDefault(route)).contains("denyinterfaces weft*"));
         assert!(hint(&Op::DelLink("weft".to_owned())).contains("nft monitor"));
     }
 

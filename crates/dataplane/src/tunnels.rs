@@ -15,6 +15,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use nix::libc::EOPNOTSUPP;
 use nix::net::if_::if_nametoindex;
+use weft_proto::Family;
 use weft_proto::names::{BRIDGE, VXLAN};
 
 use super::apply::{OpError, RTM_NEWNEXTHOP, write_nexthop};
@@ -58,7 +59,7 @@ pub(crate) fn are_lightweight(route: &mut Requests) -> bool {
         return false;
     }
     let via = Via::Tunnel { dst: Ipv4Addr::LOCALHOST.into() };
-    let nexthop = Nexthop { ipv6: false, via };
+    let nexthop = Nexthop { family: Family::V4, via };
     let mut question = Writer::default();
     question.message(RTM_NEWNEXTHOP, F_REPLACE | F_ACK, route.next_seq(), |w| {
         write_nexthop(w, u32::MAX, LOOPBACK, &nexthop);

@@ -117,14 +117,20 @@ impl rand08::RngCore for Random {
     }
 }
 
+/// What a task does, behind one type for each kind of result. Tokio compiles the code of each type
+/// of future into each of its schedulers, and a simulated process takes another copy: they would be
+/// a twentieth of the agent.
+type Work<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+
 /// A task of this agent that goes on if nobody waits for it.
 pub fn spawn<F>(future: F) -> JoinHandle<F::Output>
 where
     F: Future<Output: Send> + Send + 'static,
 {
+    let work: Work<F::Output> = Box::pin(future);
     match process() {
-        Some(process) => spawn_by(&process, future),
-        None => tokio::spawn(future),
+        Some(process) => start(&process, work),
+        None => tokio::spawn(work),
     }
 }
 
@@ -133,7 +139,11 @@ pub fn spawn_by<F>(process: &Arc<dyn Process>, future: F) -> JoinHandle<F::Outpu
 where
     F: Future<Output: Send> + Send + 'static,
 {
-    let task = Task::new(process, future);
+    start(process, Box::pin(future))
+}
+
+fn start<T: Send + 'static>(process: &Arc<dyn Process>, work: Work<T>) -> JoinHandle<T> {
+    let task = Task::new(process, work);
     let number = task.number;
     let handle = tokio::spawn(task);
     process.started(number, handle.abort_handle());
@@ -141,17 +151,19 @@ where
 }
 
 /// A task of this agent that ends with its set.
-pub fn spawn_in<F>(set: &mut JoinSet<F::Output>, future: F)
+pub fn spawn_in<F>(set: &mut JoinSet<F::Output>, future: F) -> AbortHandle
 where
     F: Future<Output: Send> + Send + 'static,
 {
+    let work: Work<F::Output> = Box::pin(future);
     match process() {
         Some(process) => {
-            let task = Task::new(&process, future);
-            let number = task.number;
-            process.started(number, set.spawn(task));
+            let task = Task::new(&process, work);
+            let (number, handle) = (task.number, set.spawn(task));
+            process.started(number, handle.clone());
+            handle
         }
-        None => drop(set.spawn(future)),
+        None => set.spawn(work),
     }
 }
 
@@ -175,28 +187,28 @@ where
 }
 
 /// A task of a simulated process.
-struct Task<F> {
+struct Task<T> {
     process: Arc<dyn Process>,
     number: u64,
-    work: Pin<Box<F>>,
+    work: Work<T>,
 }
 
-impl<F> Task<F> {
-    fn new(process: &Arc<dyn Process>, work: F) -> Self {
-        Self { process: Arc::clone(process), number: process.next_task(), work: Box::pin(work) }
+impl<T> Task<T> {
+    fn new(process: &Arc<dyn Process>, work: Work<T>) -> Self {
+        Self { process: Arc::clone(process), number: process.next_task(), work }
     }
 }
 
-impl<F> Drop for Task<F> {
+impl<T> Drop for Task<T> {
     fn drop(&mut self) {
         self.process.ended(self.number);
     }
 }
 
-impl<F: Future> Future for Task<F> {
-    type Output = F::Output;
+impl<T> Future for Task<T> {
+    type Output = T;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
         if !self.process.may_run(cx.waker()) {
             return Poll::Pending;
         }

@@ -9,8 +9,7 @@ use std::sync::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{ClusterId, NodeId};
 
-use weft_host::files;
-use weft_host::lock;
+use weft_host::{files, lock};
 
 /// File below `STATE_DIR`, readable by its owner alone.
 pub const FILE: &str = "kubernetes.json";

@@ -20,8 +20,8 @@ const CHECK: Duration = Duration::from_secs(300);
 
 /// Something to tell.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Tiding {
-    /// The condition's reason.
+pub struct QueuedEvent {
+    /// The condition's reason, or one that only the Node has.
     pub reason: String,
     /// A warning, or that it is over.
     pub warning: bool,
@@ -61,14 +61,19 @@ impl EventQueue {
 
     /// What is to be told now: what has held, or been over, for `hold`. It is
     /// asked for again until [`Self::told`].
-    pub fn due(&mut self, conditions: &[Condition], hold: Duration, now: Instant) -> Vec<Tiding> {
+    pub fn due(
+        &mut self,
+        conditions: &[Condition],
+        hold: Duration,
+        now: Instant,
+    ) -> Vec<QueuedEvent> {
         let mut notes: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for condition in conditions.iter().filter(|c| c.health != Health::Ok) {
             let mut note = condition.message.clone();
             if !condition.hint.is_empty() {
                 note = format!("{note}. Do: {}", condition.hint);
             }
-            notes.entry(&condition.reason).or_default().push(note);
+            notes.entry(condition.reason.as_str()).or_default().push(note);
         }
         for (reason, notes) in &notes {
             let note = notes.join("\n");
@@ -84,7 +89,9 @@ impl EventQueue {
         }
         // What has become a note is told no more, but it is not over either.
         for condition in conditions.iter().filter(|c| c.health == Health::Ok) {
-            if let Some(seen) = self.seen.get_mut(&condition.reason).filter(|s| s.told.is_some()) {
+            if let Some(seen) =
+                self.seen.get_mut(condition.reason.as_str()).filter(|s| s.told.is_some())
+            {
                 seen.last = now;
             }
         }
@@ -108,21 +115,25 @@ impl EventQueue {
                 }
             };
             if warning {
-                due.push(Tiding { reason: reason.clone(), warning: true, note: seen.note.clone() });
+                due.push(QueuedEvent {
+                    reason: reason.clone(),
+                    warning: true,
+                    note: seen.note.clone(),
+                });
             } else if !holds && seen.told.is_some() && over(seen) {
                 let note = format!("resolved: {}", seen.note);
-                due.push(Tiding { reason: reason.clone(), warning: false, note });
+                due.push(QueuedEvent { reason: reason.clone(), warning: false, note });
             }
         }
         due
     }
 
     /// This one was delivered.
-    pub fn told(&mut self, tiding: &Tiding, now: Instant) {
-        if !tiding.warning {
-            self.seen.remove(&tiding.reason);
-        } else if let Some(seen) = self.seen.get_mut(&tiding.reason) {
-            seen.told = Some((now, tiding.note.clone()));
+    pub fn told(&mut self, event: &QueuedEvent, now: Instant) {
+        if !event.warning {
+            self.seen.remove(&event.reason);
+        } else if let Some(seen) = self.seen.get_mut(&event.reason) {
+            seen.told = Some((now, event.note.clone()));
             seen.times = seen.times.saturating_add(1);
         }
     }
@@ -130,9 +141,11 @@ impl EventQueue {
 
 #[cfg(test)]
 mod tests {
+    use weft_proto::api::Reason;
+
     use super::*;
 
-    fn condition(reason: &str, message: &str) -> Condition {
+    fn condition(reason: Reason, message: &str) -> Condition {
         Condition::new(Health::Degraded, reason, message, "do x")
     }
 
@@ -140,39 +153,39 @@ mod tests {
     fn told_once_and_once_more_at_the_end() {
         let start = Instant::now();
         let at = |s: u64| start + Duration::from_secs(s);
-        let mut tidings = EventQueue::default();
-        let lasting = [condition("NoQuorum", "m")];
-        assert_eq!(tidings.due(&lasting, HOLD, at(0)), []);
-        let due = tidings.due(&lasting, HOLD, at(5));
+        let mut queue = EventQueue::default();
+        let lasting = [condition(Reason::NoQuorum, "m")];
+        assert_eq!(queue.due(&lasting, HOLD, at(0)), []);
+        let due = queue.due(&lasting, HOLD, at(5));
         assert_eq!(due[0].note, "m. Do: do x");
         // Not delivered: due again.
-        assert_eq!(tidings.due(&lasting, HOLD, at(6)), due);
-        tidings.told(&due[0], at(6));
-        assert_eq!(tidings.due(&lasting, HOLD, at(7)), []);
-        assert_eq!(tidings.due(&[], HOLD, at(8)), []);
-        let due = tidings.due(&[], HOLD, at(12));
+        assert_eq!(queue.due(&lasting, HOLD, at(6)), due);
+        queue.told(&due[0], at(6));
+        assert_eq!(queue.due(&lasting, HOLD, at(7)), []);
+        assert_eq!(queue.due(&[], HOLD, at(8)), []);
+        let due = queue.due(&[], HOLD, at(12));
         assert!(!due[0].warning && due[0].note.starts_with("resolved: m"));
-        tidings.told(&due[0], at(12));
-        assert_eq!(tidings.due(&[], HOLD, at(60)), []);
+        queue.told(&due[0], at(12));
+        assert_eq!(queue.due(&[], HOLD, at(60)), []);
     }
 
     #[test]
     fn what_passes_is_not_told_and_flapping_is_one_tale() {
         let start = Instant::now();
-        let mut tidings = EventQueue::default();
+        let mut queue = EventQueue::default();
         for s in 0..4 {
-            tidings.due(&[condition("NotJoined", "m")], HOLD, start + Duration::from_secs(s));
+            queue.due(&[condition(Reason::NotJoined, "m")], HOLD, start + Duration::from_secs(s));
         }
         for s in 4..20 {
-            assert_eq!(tidings.due(&[], HOLD, start + Duration::from_secs(s)), []);
+            assert_eq!(queue.due(&[], HOLD, start + Duration::from_secs(s)), []);
         }
-        let flapping = [condition("PeerDead", "m")];
+        let flapping = [condition(Reason::PeerDead, "m")];
         let mut told = 0;
         for s in 20..600 {
             let now = start + Duration::from_secs(s);
             let conditions: &[Condition] = if s % 3 == 0 { &[] } else { &flapping };
-            for tiding in tidings.due(conditions, HOLD, now) {
-                tidings.told(&tiding, now);
+            for event in queue.due(conditions, HOLD, now) {
+                queue.told(&event, now);
                 told += 1;
             }
         }
@@ -183,17 +196,17 @@ mod tests {
     fn what_has_become_a_note_is_not_over() {
         let start = Instant::now();
         let at = |s: u64| start + Duration::from_secs(s);
-        let mut tidings = EventQueue::default();
-        let lasting = [condition("PeerDead", "m")];
-        tidings.due(&lasting, HOLD, at(0));
-        let due = tidings.due(&lasting, HOLD, at(5));
-        tidings.told(&due[0], at(5));
-        let note = [Condition { health: Health::Ok, ..condition("PeerDead", "m") }];
+        let mut queue = EventQueue::default();
+        let lasting = [condition(Reason::PeerDead, "m")];
+        queue.due(&lasting, HOLD, at(0));
+        let due = queue.due(&lasting, HOLD, at(5));
+        queue.told(&due[0], at(5));
+        let note = [Condition { health: Health::Ok, ..condition(Reason::PeerDead, "m") }];
         for s in 6..60 {
-            assert_eq!(tidings.due(&note, HOLD, at(s)), []);
+            assert_eq!(queue.due(&note, HOLD, at(s)), []);
         }
-        assert_eq!(tidings.due(&[], HOLD, at(60)), []);
-        assert!(!tidings.due(&[], HOLD, at(64))[0].warning);
+        assert_eq!(queue.due(&[], HOLD, at(60)), []);
+        assert!(!queue.due(&[], HOLD, at(64))[0].warning);
     }
 
     #[test]
@@ -202,11 +215,11 @@ mod tests {
         let at = |s: u64| start + Duration::from_secs(s);
         let texts: [fn(u64) -> String; 2] = [|_| "m".into(), |s| format!("silent for {s}s")];
         for text in texts {
-            let mut tidings = EventQueue::default();
+            let mut queue = EventQueue::default();
             let mut told = vec![0];
             for s in (0..86_400).step_by(2) {
-                for tiding in tidings.due(&[condition("PeerDead", &text(s))], HOLD, at(s)) {
-                    tidings.told(&tiding, at(s));
+                for event in queue.due(&[condition(Reason::PeerDead, &text(s))], HOLD, at(s)) {
+                    queue.told(&event, at(s));
                     told.push(s);
                 }
             }
@@ -220,14 +233,14 @@ mod tests {
     fn what_vanishes_soon_is_told_sooner() {
         let start = Instant::now();
         let at = |s: u64| start + Duration::from_secs(s);
-        let mut tidings = EventQueue::default();
+        let mut queue = EventQueue::default();
         let mut told = Vec::new();
         for s in 0..3600 {
-            for tiding in tidings.due(&[condition("PeerDead", "m")], HOLD, at(s)) {
-                tidings.told(&tiding, at(s));
+            for event in queue.due(&[condition(Reason::PeerDead, "m")], HOLD, at(s)) {
+                queue.told(&event, at(s));
                 told.push(s);
                 if told.len() == 2 {
-                    tidings.repeat(Duration::from_secs(270));
+                    queue.repeat(Duration::from_secs(270));
                 }
             }
         }

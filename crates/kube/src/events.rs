@@ -13,7 +13,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::{ApiPermission, Kube, KubeError};
-use crate::event_queue::{AGAIN, Tiding};
+use crate::event_queue::{AGAIN, QueuedEvent};
 use weft_host::lock;
 use weft_host::rate_limit::TokenBucket;
 
@@ -80,10 +80,14 @@ impl Emitter {
     /// for its turn; the same reason on the same object becomes one Event with a
     /// count. An error means that it was not told; [`KubeError::NotFound`], that it
     /// cannot be: the namespace is gone or going.
-    pub async fn emit(&self, object: &ObjectReference, tiding: &Tiding) -> Result<(), KubeError> {
+    pub async fn emit(
+        &self,
+        object: &ObjectReference,
+        event: &QueuedEvent,
+    ) -> Result<(), KubeError> {
         let mut gone = false;
         loop {
-            match self.try_emit(object, tiding).await {
+            match self.try_emit(object, event).await {
                 // The one before is not kept any more: it becomes a new one.
                 (Err(KubeError::NotFound(_)), true) => gone = true,
                 (told, _) => {
@@ -100,15 +104,15 @@ impl Emitter {
     async fn try_emit(
         &self,
         object: &ObjectReference,
-        tiding: &Tiding,
+        event: &QueuedEvent,
     ) -> (Result<(), KubeError>, bool) {
         while let Some(wait) = self.turn() {
             tokio::time::sleep(wait).await;
         }
         let tale = Tale {
             about: object.clone(),
-            reason: shortened(&tiding.reason, WORD),
-            warning: tiding.warning,
+            reason: shortened(&event.reason, WORD),
+            warning: event.warning,
         };
         let before = self.sent().before(&tale, Instant::now());
         let (name, count) = match before {
@@ -119,7 +123,7 @@ impl Emitter {
         let events = Request::new(events);
         let now = MicroTime(Timestamp::now());
         let (ask, request) = if count == 1 {
-            let note = shortened(&tiding.note, LONGEST);
+            let note = shortened(&event.note, LONGEST);
             let event = tale.event(&name, self.kube.node_name(), &note, &now);
             (CREATE, events.create(&PostParams::default(), event.to_string().into_bytes()))
         } else {

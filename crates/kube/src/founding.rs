@@ -243,5 +243,5 @@ mod tests {
 }
 
 #[cfg(test)]
-#[path = "founding_world.rs"]
+#[path = "founding_tests.rs"]
 mod world;

@@ -39,8 +39,7 @@ mod services;
 pub mod watch;
 
 pub use ask::{ApiPermission, KubeError, remedy};
-pub use connect::ConnectError;
-pub use connect::chain;
+pub use connect::{ConnectError, chain};
 pub use outage::Comeback;
 
 use std::net::SocketAddr;

@@ -24,7 +24,7 @@ use weft_proto::id::NodeId;
 use super::events::Emitter;
 use super::node::{Condition, DOWN, NODE_ID, Node, now};
 use super::{ApiPermission, Kube, KubeError, pace};
-use crate::event_queue::Tiding;
+use crate::event_queue::QueuedEvent;
 
 /// The label by which an operator stops an agent, and its value.
 const SWITCH: (&str, &str) = ("weft.io/agent", "off");
@@ -281,9 +281,9 @@ impl Kube {
             }
         }
         let note = format!("{message}. Do: {hint}");
-        let tiding = Tiding { reason: DOWN.to_owned(), warning: true, note };
+        let event = QueuedEvent { reason: DOWN.to_owned(), warning: true, note };
         let about = Emitter::node(&due.name);
-        let told = tokio::time::timeout(TELL, events.emit(&about, &tiding)).await;
+        let told = tokio::time::timeout(TELL, events.emit(&about, &event)).await;
         Ok(told.is_ok_and(|told| told.is_ok()))
     }
 }

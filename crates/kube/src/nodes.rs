@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use kube::api::{Api, GetParams, ListParams};
-use kube::core::Request;
+use kube::core::{ObjectMeta, Request};
 use serde::Deserialize;
 use tokio::sync::mpsc;
 use weft_proto::id::ClusterId;
@@ -221,18 +221,32 @@ impl Kube {
         &self,
         cluster: ClusterId,
     ) -> Result<BTreeMap<String, bool>, KubeError> {
+        let says = |notes: &BTreeMap<String, String>| notes.get(CLUSTER)?.parse().ok();
+        let joined = |node: ObjectMeta| {
+            let joined = node.annotations.as_ref().and_then(says) == Some(cluster);
+            Some((node.name?, joined))
+        };
+        Ok(self.list_nodes(joined).await?.into_iter().collect())
+    }
+
+    /// The names of all Nodes, by the latest word.
+    pub async fn node_names(&self) -> Result<Vec<String>, KubeError> {
+        self.list_nodes(|node| node.name).await
+    }
+
+    /// What `take` makes of each Node: of thousands, all would be much to keep.
+    async fn list_nodes<T>(
+        &self,
+        take: impl Fn(ObjectMeta) -> Option<T>,
+    ) -> Result<Vec<T>, KubeError> {
         let nodes: Api<Node> = Api::all(self.client());
         let mut params = ListParams::default().limit(PAGE);
-        let mut all = BTreeMap::new();
+        let mut all = Vec::new();
         loop {
             let page = self
                 .ask(ApiPermission::cluster("list", "nodes"), nodes.list_metadata(&params))
                 .await?;
-            let says = |notes: &BTreeMap<String, String>| notes.get(CLUSTER)?.parse().ok();
-            all.extend(page.items.into_iter().filter_map(|node| {
-                let joined = node.metadata.annotations.as_ref().and_then(says) == Some(cluster);
-                Some((node.metadata.name?, joined))
-            }));
+            all.extend(page.items.into_iter().filter_map(|node| take(node.metadata)));
             match page.metadata.continue_.filter(|token| !token.is_empty()) {
                 Some(token) => params = params.continue_token(&token),
                 None => return Ok(all),

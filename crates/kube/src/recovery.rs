@@ -260,5 +260,5 @@ impl Survivor {
 #[path = "recovery_tests.rs"]
 mod tests;
 #[cfg(test)]
-#[path = "recovery_world.rs"]
+#[path = "recovery_world_tests.rs"]
 mod world;

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail};
 use ipnet::IpNet;
 use weft_proto::names;
 
-use super::flannel;
+use super::old_network::OldNetwork;
 
 /// A weft network of several nodes on this machine: nodes and pods are network
 /// namespaces; agents, shim, packets are real.
@@ -55,17 +55,10 @@ pub struct Args {
     pub log_dir: Option<PathBuf>,
 }
 
-/// A network that weft can take over.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum OldNetwork {
-    /// With VXLAN.
-    Flannel,
-}
-
 impl Args {
     /// `IPALLOC_RANGE`.
     pub(crate) fn pod_network(&self) -> &str {
-        if self.takeover.is_some() { flannel::RANGE } else { &self.range }
+        self.takeover.map_or(self.range.as_str(), |network| network.range())
     }
 
     /// The name of the lab.

@@ -8,13 +8,13 @@ use anyhow::{Context, Result};
 use serde_json::json;
 
 use super::netns::Netns;
+use super::old_network::remember;
 use super::topology::{NodePlan, PodPlan, Topology};
+
+pub use super::old_network::CACHE;
 
 /// The pod network: node N has 10.244.N.0/24.
 pub const RANGE: &str = "10.244.0.0/16";
-
-/// Below a node's directory, as `CNI_CACHE_DIR`.
-pub const CACHE: &str = "cni";
 
 /// Wires a node to the others, and puts flannel's configuration into `conf_dir`.
 pub fn wire(plan: &Topology, node: &NodePlan, directory: &Path, conf_dir: &Path) -> Result<()> {
@@ -29,30 +29,36 @@ pub fn wire(plan: &Topology, node: &NodePlan, directory: &Path, conf_dir: &Path)
         ]
     });
     fs::write(conf_dir.join("10-flannel.conflist"), conf.to_string())?;
-    let others = || plan.nodes.iter().filter(|other| other.number != number);
-    let mut batch = format!(
-        "link add flannel.1 address {} type vxlan id 1 dev eth0 local {} dstport 8472 nolearning\n\
+    netns.ip(&format!(
+        "link add cni0 mtu 1450 type bridge\naddr add 10.244.{number}.1/24 dev cni0\nlink set cni0 up\n"
+    ))?;
+    let others = plan.nodes.iter().map(|other| (other.number, other.address));
+    tunnel(&netns, (number, node.address), others)?;
+    netns.exec(&["sysctl", "-qw", "net.ipv4.ip_forward=1"]).map(drop)
+}
+
+/// Makes the tunnel of a node, and its way to all others. They are given by number and address.
+pub fn tunnel(
+    netns: &Netns,
+    own: (usize, IpAddr),
+    nodes: impl Iterator<Item = (usize, IpAddr)>,
+) -> Result<()> {
+    let (number, address) = own;
+    netns.ip(&format!(
+        "link add flannel.1 address {} type vxlan id 1 dev eth0 local {address} dstport 8472 nolearning\n\
          addr add 10.244.{number}.0/32 dev flannel.1\n\
-         link set flannel.1 mtu 1450 up\n\
-         link add cni0 mtu 1450 type bridge\n\
-         addr add 10.244.{number}.1/24 dev cni0\n\
-         link set cni0 up\n",
+         link set flannel.1 mtu 1450 up\n",
         vtep(number),
-        node.address
-    );
-    for other in others().map(|other| other.number) {
-        batch += &format!(
-            "neigh add 10.244.{other}.0 lladdr {} dev flannel.1 nud permanent\n\
+    ))?;
+    for (other, address) in nodes.filter(|(other, _)| *other != number) {
+        let (mac, end) = (vtep(other), address.to_string());
+        netns.ip(&format!(
+            "neigh add 10.244.{other}.0 lladdr {mac} dev flannel.1 nud permanent\n\
              route add 10.244.{other}.0/24 via 10.244.{other}.0 dev flannel.1 onlink\n",
-            vtep(other)
-        );
-    }
-    netns.ip(&batch)?;
-    for other in others() {
-        let (mac, end) = (vtep(other.number), other.address.to_string());
+        ))?;
         netns.exec(&["bridge", "fdb", "add", &mac, "dev", "flannel.1", "dst", &end])?;
     }
-    netns.exec(&["sysctl", "-qw", "net.ipv4.ip_forward=1"]).map(drop)
+    Ok(())
 }
 
 /// Attaches a pod as flannel's plugin does it. `last` is the last byte of its address.
@@ -72,27 +78,18 @@ pub fn attach(node: &NodePlan, directory: &Path, plan: &PodPlan, last: usize) ->
     let link = netns.exec(&["ip", "-o", "link", "show", "dev", "eth0"])?;
     let mac = link.split_once("link/ether ").and_then(|(_, rest)| rest.split(' ').next());
     let mac = mac.context("no MAC")?;
-    let cached = json!({
-        "kind": "cniCacheV1", "containerId": plan.container_id, "ifName": "eth0",
-        "networkName": "cbr0",
-        "cniArgs": [
-            ["K8S_POD_NAMESPACE", "default"], ["K8S_POD_NAME", plan.name],
-            ["K8S_POD_UID", format!("uid-{}", plan.name)]
+    let result = json!({
+        "cniVersion": "0.3.1",
+        "interfaces": [
+            {"name": "cni0", "mac": "0a:00:00:00:00:01"},
+            {"name": host, "mac": "0a:00:00:00:00:02"},
+            {"name": "eth0", "mac": mac, "sandbox": netns.path()}
         ],
-        "result": {
-            "cniVersion": "0.3.1",
-            "interfaces": [
-                {"name": "cni0", "mac": "0a:00:00:00:00:01"},
-                {"name": host, "mac": "0a:00:00:00:00:02"},
-                {"name": "eth0", "mac": mac, "sandbox": netns.path()}
-            ],
-            "ips": [{
-                "version": "4", "interface": 2, "address": format!("{address}/24"), "gateway": gateway
-            }]
-        }
+        "ips": [{
+            "version": "4", "interface": 2, "address": format!("{address}/24"), "gateway": gateway
+        }]
     });
-    let file = format!("results/cbr0-{}-eth0", plan.container_id);
-    fs::write(directory.join(CACHE).join(file), cached.to_string())?;
+    remember(directory, plan, "cbr0", &result)?;
     address.parse().context("an address")
 }
 

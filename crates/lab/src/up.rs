@@ -11,13 +11,15 @@ use weft_proto::cni::code;
 use super::agents::{Agent, AgentSpec};
 use super::args::Args;
 use super::cleanup::Entry;
-use super::connections::Connections;
 use super::netns::{self, Netns};
+use super::old_network::OldNetwork;
 use super::patience::{grown, waits};
 use super::pods::Shim;
 use super::report::{self, Matrix, NodeRow};
+use super::takeover::Traffic;
 use super::topology::{NodePlan, PodPlan, Topology};
-use super::{flannel, interrupted, probe, settings, terminal};
+use super::weaver::Weaver;
+use super::{interrupted, probe, settings, terminal};
 use weft_config::ProcessEnv;
 use weft_host::files;
 use weft_host::text::{count, first_of};
@@ -45,17 +47,19 @@ pub(super) struct Lab {
     /// Variables that all agents get.
     settings: Vec<(String, String)>,
     start: Instant,
-    agents: Vec<Agent>,
-    pods: Vec<Pod>,
-    /// Connections of pods that another network has wired.
-    connections: Option<Connections>,
+    pub(super) agents: Vec<Agent>,
+    pub(super) pods: Vec<Pod>,
+    /// What pods of another network have to say to each other.
+    traffic: Option<Traffic>,
+    /// Agents of that network.
+    weavers: Vec<Weaver>,
     entry: Option<Entry>,
 }
 
-struct Pod {
-    plan: PodPlan,
-    node: String,
-    address: IpAddr,
+pub(super) struct Pod {
+    pub(super) plan: PodPlan,
+    pub(super) node: String,
+    pub(super) address: IpAddr,
 }
 
 impl Lab {
@@ -70,70 +74,45 @@ impl Lab {
         let entry = Some(Entry::register(&plan.name, args.keep)?);
         let start = Instant::now();
         let (agents, pods) = (Vec::new(), Vec::new());
-        let connections = None;
-        Ok(Self { args, plan, agent, shim, settings, start, agents, pods, connections, entry })
+        let (traffic, weavers) = (None, Vec::new());
+        Ok(Self { args, plan, agent, shim, settings, start, agents, pods, traffic, weavers, entry })
     }
 
-    fn say(&self, text: &str) {
+    pub(super) fn say(&self, text: &str) {
         out!("[{:5.2}s] {text}", self.start.elapsed().as_secs_f64());
     }
 
     /// From nothing to attached pods.
     pub(super) fn up(&mut self) -> Result<()> {
         self.lay_out()?;
-        if self.args.takeover.is_some() {
-            self.wire_flannel()?;
+        if let Some(network) = self.args.takeover {
+            self.wire_old(network)?;
         }
         self.start_agents()?;
         self.wait_ready()?;
-        if self.args.takeover.is_some() { Ok(()) } else { self.attach() }
+        if self.args.takeover.is_none() {
+            return self.attach();
+        }
+        self.take_over()?;
+        self.wait_ready()
     }
 
-    /// Pods of flannel, each with a connection to each other one.
-    fn wire_flannel(&mut self) -> Result<()> {
+    /// Pods of another network, each with a connection to each other one.
+    fn wire_old(&mut self, network: OldNetwork) -> Result<()> {
         let directory = self.entry.as_ref().context("the lab has no entry")?.directory.clone();
         for node in &self.plan.nodes {
             let directory = directory.join(&node.name);
-            flannel::wire(&self.plan, node, &directory, &directory.join("net.d"))?;
-            for (plan, last) in node.pods.iter().zip(FIRST_POD..) {
-                let address = flannel::attach(node, &directory, plan, last)?;
-                self.pods.push(Pod { plan: plan.clone(), node: node.name.clone(), address });
+            let conf_dir = directory.join("net.d");
+            self.weavers.extend(network.wire(&self.plan, node, &directory, &conf_dir)?);
+            for (mut plan, last) in node.pods.iter().cloned().zip(FIRST_POD..) {
+                let address = network.attach(node, &directory, &mut plan, last)?;
+                self.pods.push(Pod { plan, node: node.name.clone(), address });
             }
         }
-        let mut connections = Connections::default();
-        for from in &self.pods {
-            for to in self.pods.iter().filter(|to| to.address != from.address) {
-                let [near, far] = [from, to].map(|pod| Netns::named(&pod.plan.netns));
-                let what = format!("{} to {}", from.plan.name, to.plan.name);
-                connections.open(what, &near, (&far, to.address))?;
-            }
-        }
-        self.connections = Some(connections);
-        self.say(&format!("{} of flannel talk to each other", count(self.pods.len(), "pod")));
+        self.traffic = Some(Traffic::start(&self.pods)?);
+        let pods = count(self.pods.len(), "pod");
+        self.say(&format!("{pods} of {} talk to each other", network.title()));
         stop_if_interrupted()
-    }
-
-    /// True if weft has taken over all pods, and none has lost a connection.
-    fn judge_takeover(&mut self, connections: Connections) -> Result<bool> {
-        sleep(Duration::from_secs(1));
-        let outcome = connections.close();
-        let mut left = 0;
-        for agent in &self.agents {
-            let ports = agent.spec.netns.exec(&["ip", "-o", "link", "show", "master", "cni0"])?;
-            left += ports.lines().count();
-        }
-        self.say(&format!(
-            "weft has taken over {} of {}: {} of {} connections broken, the longest pause {} ms",
-            self.pods.len() - left,
-            count(self.pods.len(), "pod"),
-            outcome.broken.len(),
-            outcome.count,
-            outcome.pause.as_millis()
-        ));
-        if !outcome.broken.is_empty() {
-            out!("broken: {}", first_of(outcome.broken.iter(), 10));
-        }
-        Ok(left == 0 && outcome.broken.is_empty())
     }
 
     fn lay_out(&self) -> Result<()> {
@@ -159,10 +138,9 @@ impl Lab {
             if at >= self.plan.contacts().len() {
                 env.push(("IPALLOC_INIT".to_owned(), "observer".to_owned()));
             }
-            if self.args.takeover.is_some() {
-                let cache = directory.join(&node.name).join(flannel::CACHE);
-                env.push(("TAKEOVER".to_owned(), "on".to_owned()));
-                env.push(("CNI_CACHE_DIR".to_owned(), cache.display().to_string()));
+            if let Some(network) = self.args.takeover {
+                env.push(("TAKEOVER".to_owned(), "wait".to_owned()));
+                env.extend(network.variables(&directory.join(&node.name)));
             }
             env.extend(self.settings.iter().cloned());
             let spec = AgentSpec {
@@ -269,8 +247,8 @@ impl Lab {
 
     /// Shows the lab; true if every pod reaches every other.
     pub(super) fn judge(&mut self) -> Result<bool> {
-        let taken_over = match self.connections.take() {
-            Some(connections) => self.judge_takeover(connections)?,
+        let taken_over = match self.args.takeover.zip(self.traffic.take()) {
+            Some((network, traffic)) => self.judge_takeover(network, traffic)?,
             None => true,
         };
         let matrix = self.measure()?;
@@ -406,7 +384,7 @@ impl Drop for Lab {
     }
 }
 
-fn stop_if_interrupted() -> Result<()> {
+pub(super) fn stop_if_interrupted() -> Result<()> {
     if interrupted() { bail!("interrupted") } else { Ok(()) }
 }
 

@@ -15,8 +15,6 @@ use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{LedgerHead, NodeRecord};
 
 pub mod dialling;
-#[doc(hidden)]
-pub mod fuzzing;
 mod handle;
 pub mod identity;
 pub mod membership;
@@ -165,7 +163,7 @@ impl Mesh {
                 next_conn: AtomicU64::new(1),
                 pool_changed: watch::channel(0).0,
                 services: RwLock::new(BTreeMap::new()),
-                strangers: Arc::default(),
+                pre_auth: Arc::default(),
                 notifying: Arc::new(Semaphore::new(512)),
                 socket_closed: watch::channel(false).0,
             },
@@ -207,12 +205,7 @@ impl Mesh {
                 copied: watch::Sender::new(config.copied),
                 let_in: AtomicBool::new(false),
             },
-            journal: state::Journal {
-                counters: Mutex::default(),
-                refusals: Mutex::default(),
-                log_gate: Mutex::default(),
-                losses: Mutex::default(),
-            },
+            journal: state::Journal::default(),
         });
         state.refresh_view();
         let tasks = vec![

@@ -66,7 +66,7 @@ pub(crate) struct Transport {
     pub(crate) pool_changed: watch::Sender<u64>,
     pub(crate) services: RwLock<BTreeMap<u16, Arc<dyn Service>>>,
     /// Connections that have not proved the key.
-    pub(crate) strangers: Arc<PreAuthLimiter>,
+    pub(crate) pre_auth: Arc<PreAuthLimiter>,
     /// Bounds notifications under way.
     pub(crate) notifying: Arc<Semaphore>,
     /// Nobody can be heard any more: the socket has been closed, or has failed.
@@ -139,6 +139,7 @@ pub(crate) struct Duplicates {
 }
 
 /// What was counted, refused and logged.
+#[derive(Default)]
 pub(crate) struct Journal {
     pub(crate) counters: Mutex<BTreeMap<&'static str, u64>>,
     pub(crate) refusals: Mutex<Refusals>,

@@ -1,16 +1,17 @@
-//! Netlink messages: writing batches. The plugin reads them as well, so that half is in
-//! [`weft_proto::netlink`].
+//! Netlink messages, written in batches, and read. Reading is total: short or malformed input yields
+//! fewer messages and attributes, never a panic.
 #![allow(missing_docs, reason = "what is named as in the kernel's headers needs no more words")]
 
 use std::net::IpAddr;
 
-pub use weft_proto::netlink::{
-    HEADER, Message, attr, attrs, be32, ip, messages, text, u16_at, u32_at,
-};
+/// Bytes of `struct nlmsghdr`.
+pub const HEADER: usize = 16;
+/// The upper bits of an attribute's type say "nested" and "network byte order".
+const TYPE_MASK: u16 = 0x3fff;
 
 pub(crate) const F_REQUEST: u16 = 0x1;
 pub const F_ACK: u16 = 0x4;
-pub(crate) const F_DUMP: u16 = 0x300;
+pub const F_DUMP: u16 = 0x300;
 pub const F_REPLACE: u16 = 0x100;
 /// Only if it is not there yet.
 pub const F_EXCL: u16 = 0x200;
@@ -123,6 +124,84 @@ impl Writer {
     }
 }
 
+/// One received message.
+#[derive(Debug, Clone, Copy)]
+pub struct Message<'a> {
+    /// Type.
+    pub kind: u16,
+    /// Flags.
+    pub flags: u16,
+    /// Number of the request that it answers.
+    pub seq: u32,
+    /// Port of the socket whose request caused a notification, 0 for the kernel's own.
+    pub port: u32,
+    /// What follows the header.
+    pub payload: &'a [u8],
+}
+
+/// The messages in a datagram.
+pub fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
+    std::iter::from_fn(move || {
+        let len = u32_at(bytes, 0)? as usize;
+        let payload = bytes.get(HEADER..len)?;
+        let message = Message {
+            kind: u16_at(bytes, 4)?,
+            flags: u16_at(bytes, 6)?,
+            seq: u32_at(bytes, 8)?,
+            port: u32_at(bytes, 12)?,
+            payload,
+        };
+        bytes = bytes.get(len.next_multiple_of(4)..).unwrap_or_default();
+        Some(message)
+    })
+}
+
+/// The attributes in `bytes`: (type without flags, value).
+pub fn attrs(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    std::iter::from_fn(move || {
+        let len = usize::from(u16_at(bytes, 0)?);
+        let kind = u16_at(bytes, 2)? & TYPE_MASK;
+        let value = bytes.get(4..len)?;
+        bytes = bytes.get(len.next_multiple_of(4)..).unwrap_or_default();
+        Some((kind, value))
+    })
+}
+
+/// The first attribute of one type.
+pub fn attr(bytes: &[u8], kind: u16) -> Option<&[u8]> {
+    attrs(bytes).find(|(k, _)| *k == kind).map(|(_, value)| value)
+}
+
+/// The number at this place.
+pub fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
+    Some(u16::from_ne_bytes(bytes.get(at..at + 2)?.try_into().ok()?))
+}
+
+/// The number at this place.
+pub fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
+    Some(u32::from_ne_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
+}
+
+/// Big-endian, as netfilter writes all numbers.
+pub fn be32(bytes: &[u8]) -> Option<u32> {
+    Some(u32::from_be_bytes(bytes.get(..4)?.try_into().ok()?))
+}
+
+/// A text, which ends where C ends it.
+pub fn text(bytes: &[u8]) -> String {
+    let end = bytes.iter().position(|b| *b == 0).unwrap_or(bytes.len());
+    String::from_utf8_lossy(&bytes[..end]).into_owned()
+}
+
+/// An address of either family.
+pub fn ip(bytes: &[u8]) -> Option<IpAddr> {
+    match bytes.len() {
+        4 => <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from),
+        16 => <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from),
+        _ => None,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -143,5 +222,39 @@ mod tests {
         assert_eq!(attr(body, 3).map(text).as_deref(), Some("weft"));
         let nested = attr(body, 5).unwrap();
         assert_eq!(attr(nested, 1).and_then(|v| u32_at(v, 0)), Some(42));
+        // Linux 7.1 refuses parameters of a device without the mark.
+        let marked = (5 | F_NESTED).to_ne_bytes();
+        assert!(body.chunks(2).any(|kind| kind == marked), "{body:x?}");
+    }
+
+    #[test]
+    fn what_is_cut_short_is_not_there() {
+        let value = [8_u16.to_ne_bytes(), (0x8000_u16 | 3).to_ne_bytes(), *b"we", *b"ft"].concat();
+        let mut bytes = u32::try_from(HEADER + value.len()).unwrap().to_ne_bytes().to_vec();
+        bytes.extend([0; HEADER - 4]);
+        bytes.extend(&value);
+        let found = messages(&bytes).next().unwrap();
+        assert_eq!(attr(found.payload, 3).map(text).as_deref(), Some("weft"));
+        for cut in 0..bytes.len() {
+            assert_eq!(messages(&bytes[..cut]).count(), 0);
+        }
+        for cut in 0..value.len() {
+            assert_eq!(attrs(&value[..cut]).count(), 0);
+        }
+        // A length of zero must not loop.
+        assert_eq!((messages(&[0; 64]).count(), attrs(&[0; 64]).count()), (0, 0));
+        assert_eq!(text(b"lo\0\0rest"), "lo");
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn garbage_never_panics(bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..300)) {
+            for message in messages(&bytes) {
+                for (_, value) in attrs(message.payload) {
+                    attrs(value).count();
+                }
+            }
+            attrs(&bytes).count();
+        }
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use nix::libc::RTM_GETADDR;
+use weft_proto::Family;
 
 use crate::codec::{F_ACK, F_NESTED, Writer, attr, ip};
 use crate::nft::batch::header;
@@ -46,16 +47,16 @@ pub fn name(body: &[u8]) -> Option<Name> {
 /// Ends connections; yields how many did, and how many would not.
 pub fn end<'a>(
     netfilter: &mut Requests,
-    names: impl IntoIterator<Item = (bool, &'a Name)>,
+    names: impl IntoIterator<Item = (Family, &'a Name)>,
 ) -> Result<(u64, u64), Refused> {
     let names: Vec<_> = names.into_iter().collect();
     let (mut ended, mut failed) = (0, 0);
     for piece in names.chunks(PIECE) {
         let mut batch = Writer::default();
-        for (ipv6, name) in piece {
+        for (family, name) in piece {
             let seq = netfilter.next_seq();
             batch.message(DELETE, F_ACK, seq, |w| {
-                header(w, if *ipv6 { 10 } else { 2 }, 0);
+                header(w, family.number(), 0);
                 name.iter().for_each(|(kind, value)| w.attr(*kind, value));
             });
         }

@@ -13,19 +13,20 @@ const IFLA_INET6_CONF: u16 = 2;
 const FORWARDING: u16 = 1;
 const RP_FILTER: u16 = 8;
 const PROXY_ARP: u16 = 3;
+const MEDIUM_ID: u16 = 14;
 const ARP_IGNORE: u16 = 19;
 const ACCEPT_RA: usize = 3;
 
 /// How a device treats packets.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Conf {
     /// IPv4: what comes in by it is forwarded.
     pub forwards: bool,
     /// IPv4: 127.0.0.0/8 is an address like any other.
     pub local_net: bool,
-    /// IPv4: who asks there for a MAC gets no answer.
+    /// IPv4: who asks there for a MAC gets no answer, and is not noted as a neighbour.
     pub ignores_arp: bool,
-    /// IPv4: senders are looked up in the routes.
+    /// IPv4: senders are looked up in the routes, for each packet.
     pub rp_filter: bool,
     /// IPv6: routers that advertise themselves there are believed.
     pub accepts_ra: bool,
@@ -67,6 +68,17 @@ const ANSWERS: [(u16, u32); 2] = [(ARP_IGNORE, 0), (PROXY_ARP, 1)];
 pub fn write_answers(w: &mut Writer, on: bool) {
     write_all(w, ANSWERS.into_iter().map(|(kind, value)| (kind, value * u32::from(on))));
 }
+
+/// Makes a device that also leads to pods of other nodes answer for those of this one alone: not for whom
+/// the node reaches by a device of an [unknown medium](UNKNOWN_MEDIUM). What comes in may be answered
+/// by another way.
+pub fn write_answers_for_here(w: &mut Writer) {
+    const LOOSE: u32 = 2;
+    write_all(w, ANSWERS.into_iter().chain([(MEDIUM_ID, 1), (RP_FILTER, LOOSE)]));
+}
+
+/// The value of a device's `medium_id`; see [`write_answers_for_here`].
+pub const UNKNOWN_MEDIUM: &str = "-1";
 
 fn write_all(w: &mut Writer, values: impl Iterator<Item = (u16, u32)>) {
     w.nest(IFLA_AF_SPEC, |w| {

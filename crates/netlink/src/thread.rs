@@ -13,8 +13,8 @@ pub const GATHER: Duration = Duration::from_millis(20);
 pub const GATHER_MAX: Duration = Duration::from_millis(640);
 
 /// How long events are gathered after so many looks in a row that found something undone.
-pub fn gather(fights: u32) -> Duration {
-    (GATHER * 2_u32.pow(fights.min(5))).min(GATHER_MAX)
+pub fn gather(busy: u32) -> Duration {
+    (GATHER * 2_u32.pow(busy.min(5))).min(GATHER_MAX)
 }
 
 /// The two ends of a wake-up pipe: one to write to, one to poll.

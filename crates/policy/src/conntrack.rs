@@ -10,6 +10,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
+use weft_proto::Family;
 
 use crate::state::Protocol;
 use crate::verdict::Flow;
@@ -40,7 +41,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// A connection as it was opened, after destination NAT.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Entry {
+pub struct Entry {
     pub from: IpAddr,
     pub to: IpAddr,
     pub flow: Flow,
@@ -196,14 +197,14 @@ fn end(job: &Job, judge: &Judge) -> Result<(Outcome, bool), Refused> {
     let own = own_addresses(&mut route)?;
     let mut outcome = Outcome::default();
     let mut doomed = Vec::new();
-    for v6 in [false, true] {
-        let of_family = |ip: &IpAddr| ip.is_ipv6() == v6;
+    for family in Family::ALL {
+        let of_family = |ip: &IpAddr| Family::of(*ip) == family;
         if job.changed.iter().chain(&job.gone).any(of_family) {
-            look(&mut netfilter, v6, job, &own, judge, &mut doomed, &mut outcome)?;
+            look(&mut netfilter, family, job, &own, judge, &mut doomed, &mut outcome)?;
         }
     }
     let whole = doomed.len() < MOST;
-    let names = doomed.iter().map(|entry| (entry.from.is_ipv6(), &entry.name));
+    let names = doomed.iter().map(|entry| (Family::of(entry.from), &entry.name));
     (outcome.dropped, outcome.failed) = conntrack::end(&mut netfilter, names)?;
     if outcome.dropped > 0 {
         let is_gone = |ip: &IpAddr| job.gone.contains(ip);
@@ -235,20 +236,24 @@ fn finds_answerers(release: &str) -> bool {
 
 /// Asks for the entries of a family; with an address for those that it opened or, as `reply`, for
 /// those that it answers.
-fn ask(w: &mut Writer, v6: bool, only: Option<(IpAddr, bool)>) {
+fn ask(w: &mut Writer, family: Family, only: Option<(IpAddr, bool)>) {
     const FILTER: u16 = 25;
     const BY_SOURCE: u32 = 1;
-    header(w, if v6 { 10 } else { 2 }, 0);
+    header(w, family.number(), 0);
     let Some((address, reply)) = only else { return };
     let way = if reply { 2 } else { 1 };
-    w.nest(way, |w| w.nest(1, |w| w.attr(if v6 { 3 } else { 1 }, &octets(address))));
+    let kind = match family {
+        Family::V4 => 1,
+        Family::V6 => 3,
+    };
+    w.nest(way, |w| w.nest(1, |w| w.attr(kind, &octets(address))));
     w.nest(FILTER, |w| w.attr(way, &BY_SOURCE.to_ne_bytes()));
 }
 
 /// Finds the entries of a family that are to end.
 fn look(
     netfilter: &mut Requests,
-    v6: bool,
+    family: Family,
     job: &Job,
     own: &BTreeSet<IpAddr>,
     judge: &Judge,
@@ -256,7 +261,7 @@ fn look(
     outcome: &mut Outcome,
 ) -> Result<(), Refused> {
     let mut unsure = Vec::new();
-    let both = job.changed.union(&job.gone).filter(|ip| ip.is_ipv6() == v6);
+    let both = job.changed.union(&job.gone).filter(|ip| Family::of(**ip) == family);
     let mut questions: Vec<_> =
         both.take(FEW + 1).flat_map(|ip| [Some((*ip, false)), Some((*ip, true))]).collect();
     if questions.len() > 2 * FEW || !*FINDS_ANSWERERS {
@@ -281,7 +286,7 @@ fn look(
         }
     };
     for only in questions {
-        netfilter.dump(GET, |w| ask(w, v6, only), &mut each)?;
+        netfilter.dump(GET, |w| ask(w, family, only), &mut each)?;
     }
     if !unsure.is_empty() {
         doomed.extend(judge(unsure));
@@ -290,7 +295,7 @@ fn look(
 }
 
 /// An entry from a message's attributes; `None` for what is not understood.
-pub(crate) fn parse(body: &[u8]) -> Option<Entry> {
+pub fn parse(body: &[u8]) -> Option<Entry> {
     let (orig, reply) = (attr(body, 1)?, attr(body, 2)?);
     let name = name(body)?;
     let from = source(orig)?;

@@ -6,15 +6,16 @@
 //! ```
 //! [`state`] is the border: what the compiler makes and the kernel part applies.
 
-mod conntrack;
+#[doc(hidden)]
+pub mod conntrack;
 pub mod engine;
 pub mod explain;
 pub mod feed;
-#[doc(hidden)]
-pub mod fuzzing;
 pub mod lookup_limiter;
-mod nflog;
-mod nft;
+#[doc(hidden)]
+pub mod nflog;
+#[doc(hidden)]
+pub mod nft;
 pub mod objects;
 mod selector;
 pub mod state;

@@ -26,7 +26,7 @@ const TURN: usize = 256;
 
 /// Why a packet was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Cause {
+pub enum Cause {
     /// By the policy of this direction.
     Policy(Direction),
     /// TCP that opens no connection and belongs to none.
@@ -35,7 +35,7 @@ pub(crate) enum Cause {
 
 /// A refused packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct Drop {
+pub struct Drop {
     pub cause: Cause,
     pub from: IpAddr,
     pub to: IpAddr,
@@ -57,7 +57,7 @@ impl Drop {
 }
 
 /// Reads a message of the log group.
-pub(crate) fn decode(payload: &[u8]) -> Option<Drop> {
+pub fn decode(payload: &[u8]) -> Option<Drop> {
     let body = payload.get(4..)?;
     let prefix = attr(body, 10).map(text)?;
     let cause = match prefix.trim_end_matches(':').strip_prefix(PREFIX)?.trim() {
@@ -69,7 +69,7 @@ pub(crate) fn decode(payload: &[u8]) -> Option<Drop> {
     packet(cause, attr(body, 9)?)
 }
 
-pub(crate) fn packet(cause: Cause, bytes: &[u8]) -> Option<Drop> {
+pub fn packet(cause: Cause, bytes: &[u8]) -> Option<Drop> {
     let (from, to, protocol, rest) = match bytes.first()? >> 4 {
         4 => {
             let len = usize::from(bytes.first()? & 0x0f) * 4;
@@ -105,7 +105,7 @@ fn upper(mut next: u8, mut bytes: &[u8]) -> (u8, &[u8]) {
 }
 
 /// Name of a protocol, or its number.
-pub(crate) fn protocol_name(protocol: u8) -> String {
+pub fn protocol_name(protocol: u8) -> String {
     match protocol {
         1 => "icmp".to_owned(),
         6 => "tcp".to_owned(),

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use weft_ipam::ledger::Ledger;
 use weft_proto::id::{NodeId, RequestId};
 use weft_proto::ledger::{Op, Outcome};
-use weft_proto::names;
+use weft_proto::{Family, names};
 
 use super::check::Checker;
 use super::host::Process;
@@ -18,7 +18,8 @@ use super::nodes::departures;
 use super::pods::look_at_lease;
 use super::survivors::recovery;
 use super::world::World;
-use crate::mesh::{SimMesh, SimMeshConfig, SimNet};
+use crate::mesh::net::SimNet;
+use crate::mesh::{SimMesh, SimMeshConfig};
 use futures_util::future::BoxFuture;
 use weft_agent::daemon::LedgerRegistry;
 use weft_agent::daemon::start::VOTER_DEAD_AFTER;
@@ -283,7 +284,7 @@ async fn hold_one(world: &World, agent: &Agent, ledger: &Ledger) -> Result<(), S
         agent.ipam.release_one(&key, address).map_err(|e| e.to_string())?;
     }
     let facts = LeaseFacts::default();
-    let got = agent.ipam.allocate(&key, false, None, &facts, ONE_TRY).await;
+    let got = agent.ipam.allocate(&key, Family::V4, None, &facts, ONE_TRY).await;
     let (address, existed) = got.map_err(|e| e.to_string())?;
     if !existed {
         look_at_lease(world, agent, address);

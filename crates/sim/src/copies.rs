@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::action::Action;
 use super::agent::Agent;
 use super::operator;
-use super::schedule::Action;
 use super::world::World;
 use weft_dataplane::model::Observed;
 

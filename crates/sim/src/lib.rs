@@ -14,6 +14,8 @@
 pub mod scale;
 
 #[cfg(test)]
+mod action;
+#[cfg(test)]
 mod agent;
 #[cfg(test)]
 mod campaign;

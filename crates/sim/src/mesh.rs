@@ -3,12 +3,12 @@
 
 mod dials;
 mod duplicates;
+pub(crate) mod net;
 mod sync;
 mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
@@ -37,7 +37,7 @@ use weft_mesh::membership::duplicate_identity::{Copied, Holds, Told};
 use weft_mesh::membership::recent_cluster::RecentClusterMember;
 use weft_mesh::membership::swim::{GREET, Input, Swim};
 use weft_mesh::membership::task::LAST_ASK;
-use weft_mesh::net::{CallError, Liveness, Member, MeshView, PeerNet, Service};
+use weft_mesh::net::{Liveness, Member, MeshView, PeerNet, Service};
 use weft_mesh::records::ledger_heads::{HeadCallback, LedgerHeadListener};
 use weft_mesh::records::sync::{COALESCE, DOUBTED, FAN_OUT, PATIENCE, interval, rumors};
 use weft_mesh::records::table::Records;
@@ -583,72 +583,5 @@ impl SimMesh {
         let runs = !peer.process.is_stopped() && peer.process.is_live();
         let there = [peer.ip(), peer.seen_at()].contains(&conn.ip);
         !away && runs && there && peer.is_connected(self)
-    }
-}
-
-/// The same for whoever knows the trait alone.
-#[derive(Clone)]
-pub(crate) struct SimNet(pub(crate) Arc<SimMesh>);
-
-impl Deref for SimNet {
-    type Target = Arc<SimMesh>;
-
-    fn deref(&self) -> &Arc<SimMesh> {
-        &self.0
-    }
-}
-
-impl PeerNet for SimNet {
-    fn me(&self) -> NodeId {
-        self.me
-    }
-
-    fn view(&self) -> Arc<MeshView> {
-        Arc::clone(&self.gossip.view.borrow())
-    }
-
-    fn watch(&self) -> watch::Receiver<Arc<MeshView>> {
-        self.gossip.view.subscribe()
-    }
-
-    fn member_met(&self) -> Option<String> {
-        lock(&self.member.met).member(Instant::now().into_std())
-    }
-
-    fn neighbours(&self) -> Vec<NodeId> {
-        lock(&self.connections.pool).keys().copied().collect()
-    }
-
-    fn call(
-        &self,
-        to: NodeId,
-        request: Frame,
-        patience: Duration,
-    ) -> BoxFuture<'_, Result<Frame, CallError>> {
-        Box::pin(async move {
-            let start = Instant::now();
-            let unreachable = |why: String| CallError::Unreachable { node: to, why };
-            if to == self.me {
-                return Err(unreachable("a call to itself".to_owned()));
-            }
-            match timeout(patience, self.reach(to)).await {
-                Ok(reached) => reached.map_err(unreachable)?,
-                Err(_) => return Err(unreachable("no connection in time".to_owned())),
-            }
-            let left = patience.saturating_sub(start.elapsed());
-            match self.request(to, request, left).await {
-                Some(answer) if answer.is::<Failure>() => Err(CallError::Refused(answer.decode()?)),
-                Some(answer) => Ok(answer),
-                None => Err(CallError::Timeout { node: to, after: patience }),
-            }
-        })
-    }
-
-    fn notify(&self, to: NodeId, frame: Frame) {
-        self.send(to, frame);
-    }
-
-    fn update_record(&self, change: Box<dyn FnOnce(&mut NodeRecord) + Send>) {
-        self.update_own(change);
     }
 }

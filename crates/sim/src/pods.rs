@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use rand::Rng;
 use tokio::time::Instant;
+use weft_proto::Family;
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::names::ADD_PATIENCE;
 
@@ -147,7 +148,7 @@ impl World {
         }
         let has_free = |agent: &Agent| agent.ipam.sum().free > 0;
         let (near, far): (Vec<_>, Vec<_>) = left.into_iter().partition(|(_, agent)| {
-            has_free(agent) || agent.consensus.ledger().has_some_for(agent.me, false)
+            has_free(agent) || agent.consensus.ledger().has_some_for(agent.me, Family::V4)
         });
         // What only others have is asked for last: until then they may need it themselves.
         let others_have = near.is_empty() && self.agents().iter().any(|agent| has_free(agent));
@@ -174,7 +175,7 @@ impl Node {
 async fn attach(world: &World, agent: &Arc<Agent>, key: &AttachmentKey) -> Result<IpAddr, String> {
     let _busy = IpamService::begin(&agent.ipam, key).map_err(|e| e.to_string())?;
     let facts = pod_facts(key);
-    let got = agent.ipam.allocate(key, false, None, &facts, ADD_PATIENCE).await;
+    let got = agent.ipam.allocate(key, Family::V4, None, &facts, ADD_PATIENCE).await;
     let (address, existed) = got.map_err(|e| e.to_string())?;
     if !existed {
         look_at_lease(world, agent, address);

@@ -12,6 +12,7 @@ use weft_ipam::ledger::Ledger;
 use weft_proto::id::NodeId;
 use weft_proto::ledger::{Op, Outcome};
 
+use super::action::Action;
 use super::fork::Forks;
 use super::host::{self, Installed};
 use super::kernel::difference;
@@ -19,7 +20,7 @@ use super::machine;
 use super::network::Weather;
 use super::nodes::ApiServer;
 use super::operator;
-use super::schedule::{Action, Schedule, side_of};
+use super::schedule::{Schedule, side_of};
 use super::trace::Trace;
 use super::world::World;
 use weft_mesh::net::PeerNet;

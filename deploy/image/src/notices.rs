@@ -69,9 +69,9 @@ mod tests {
 
     #[test]
     fn a_licence_of_several_crates_is_there_once() {
-        let home = std::env::temp_dir().join(format!("weft-notices-{}", std::process::id()));
+        let home = tempfile::tempdir().unwrap();
         let package = |name: &str, source: Value, text: &str| {
-            let directory = home.join(name);
+            let directory = home.path().join(name);
             std::fs::create_dir_all(&directory).unwrap();
             std::fs::write(directory.join("LICENSE-MIT"), text).unwrap();
             std::fs::write(directory.join("README.md"), "not this").unwrap();
@@ -97,7 +97,6 @@ mod tests {
             ] },
         });
         let text = notices(&metadata);
-        std::fs::remove_dir_all(&home).unwrap();
         let text = text.unwrap();
         assert!(text.contains("\na@1.0.0, b@1.0.0:\n\nCopyright X\n"), "{text}");
         assert!(!text.contains("ours") && !text.contains("not this"), "{text}");

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use weft_proto::Family;
 
 use super::{InUse, LeaseTable};
 use crate::net::{Span, address, block_bits, is_reserved, number, usable_span};
@@ -14,25 +15,31 @@ impl LeaseTable {
     /// takes at most half of what is free, but at least one address; among
     /// equal ones a part never used, then the highest, as allocation starts
     /// from below. One address asked for: that address, if it is free.
-    pub fn donation(&self, ipv6: bool, wanted: Option<IpAddr>) -> Option<IpNet> {
+    pub fn donation(&self, family: Family, wanted: Option<IpAddr>) -> Option<IpNet> {
         if let Some(wanted) = wanted {
             let at = number(wanted);
-            let free = at.0 == ipv6
+            let free = at.0 == family
                 && self.block_of(at).is_some()
                 && !self.holders.contains_key(&at)
                 && self.withheld_around(at).is_none()
                 && !is_reserved(&self.ranges, wanted);
             return free.then(|| IpNet::from(wanted));
         }
-        let limit = (self.pool.free(ipv6) / 2).max(1);
+        let limit = (self.pool.free(family) / 2).max(1);
         let gaps: Vec<_> =
-            self.blocks.iter().filter(|b| b.v6 == ipv6).flat_map(|b| self.gaps(*b)).collect();
+            self.blocks.iter().filter(|b| b.family == family).flat_map(|b| self.gaps(*b)).collect();
         // One more than fits: an end of the range in it does not count.
         let most = limit.saturating_add(2).ilog2() as u8;
-        (0..=most).rev().find_map(|bits| self.best_part(ipv6, &gaps, bits, limit)).map(Span::net)
+        (0..=most).rev().find_map(|bits| self.best_part(family, &gaps, bits, limit)).map(Span::net)
     }
 
-    fn best_part(&self, v6: bool, gaps: &[(u128, u128)], bits: u8, limit: u128) -> Option<Span> {
+    fn best_part(
+        &self,
+        family: Family,
+        gaps: &[(u128, u128)],
+        bits: u8,
+        limit: u128,
+    ) -> Option<Span> {
         let candidates = gaps.iter().flat_map(|&(first, last)| {
             let ends = [
                 (first, last),
@@ -40,7 +47,10 @@ impl LeaseTable {
                 (first, last - u128::from(last > 0)),
             ];
             ends.into_iter().flat_map(move |(first, last)| {
-                [Span::first_in(v6, first, last, bits), Span::last_in(v6, first, last, bits)]
+                [
+                    Span::first_in(family, first, last, bits),
+                    Span::last_in(family, first, last, bits),
+                ]
             })
         });
         candidates
@@ -51,10 +61,10 @@ impl LeaseTable {
 
     /// Stretches of a block without lease, not withheld.
     fn gaps(&self, block: Span) -> Vec<(u128, u128)> {
-        let v6 = block.v6;
+        let family = block.family;
         let leased = self
             .holders
-            .range((v6, block.start)..=(v6, block.last()))
+            .range((family, block.start)..=(family, block.last()))
             .map(|(key, _)| (key.1, key.1));
         let withheld = self.withheld.keys().filter(|span| span.overlaps(block));
         let mut taken: Vec<_> =
@@ -86,7 +96,7 @@ impl LeaseTable {
         if self.withheld.contains_key(&span) {
             return Ok(());
         }
-        let leased = self.holders.range((span.v6, span.start)..=(span.v6, span.last()));
+        let leased = self.holders.range((span.family, span.start)..=(span.family, span.last()));
         if leased.count() > 0 || self.withheld.keys().any(|other| other.overlaps(span)) {
             return Err(InUse { prefix });
         }
@@ -147,12 +157,12 @@ impl LeaseTable {
     /// As many addresses as a standard block has stay free, all of them cooled down: no pod has to
     /// take one that was just freed. More are asked for only when half of them are gone, so nothing
     /// wanders to and fro.
-    pub fn surplus(&mut self, ipv6: bool, now_ms: u64) -> Option<IpNet> {
+    pub fn surplus(&mut self, family: Family, now_ms: u64) -> Option<IpNet> {
         self.tick(now_ms);
         let ranges: Vec<Span> =
-            self.ranges.iter().map(Span::of).filter(|range| range.v6 == ipv6).collect();
+            self.ranges.iter().map(Span::of).filter(|range| range.family == family).collect();
         let stays = 1_u128 << ranges.iter().map(|range| block_bits(*range)).max()?;
-        let ready = u128::from(self.ready(ipv6, now_ms));
+        let ready = u128::from(self.ready(family, now_ms));
         let can_go = |block: &IpNet| {
             let part = Span::of(block);
             ranges.iter().any(|range| range.contains(part) && part.bits < block_bits(*range))

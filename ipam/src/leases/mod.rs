@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use weft_proto::Family;
 use weft_proto::attachment::AttachmentKey;
 
 mod donate;
@@ -167,7 +168,7 @@ impl LeaseTable {
             self.remembered.iter().filter(|(key, _)| !self.holders.contains_key(key)).copied();
         let mut freed: Vec<_> = self.pool.all_freed().chain(withheld).chain(remembered).collect();
         freed.sort_unstable_by_key(|(_, stamp)| *stamp);
-        freed.into_iter().map(|((v6, number), (at, _))| (address(v6, number), at)).collect()
+        freed.into_iter().map(|((family, number), (at, _))| (address(family, number), at)).collect()
     }
 
     /// Leases outside the own blocks.
@@ -175,7 +176,7 @@ impl LeaseTable {
         self.holders
             .iter()
             .filter(|(key, _)| self.block_of(**key).is_none())
-            .map(|((v6, number), holder)| (holder.clone(), address(*v6, *number)))
+            .map(|((family, number), holder)| (holder.clone(), address(*family, *number)))
             .collect()
     }
 
@@ -185,12 +186,13 @@ impl LeaseTable {
     pub fn allocate(
         &mut self,
         key: &AttachmentKey,
-        ipv6: bool,
+        family: Family,
         within: Option<IpNet>,
         now_ms: u64,
     ) -> Result<IpAddr, AllocError> {
         self.tick(now_ms);
-        let fits = |a: &&IpAddr| a.is_ipv6() == ipv6 && within.is_none_or(|net| net.contains(*a));
+        let fits =
+            |a: &&IpAddr| Family::of(**a) == family && within.is_none_or(|net| net.contains(*a));
         if let Some(known) = self.addresses(key).iter().find(fits) {
             return Ok(*known);
         }
@@ -198,15 +200,15 @@ impl LeaseTable {
         if let Some(within) = within {
             let span = Span::of(&within);
             let fits = self.ranges.iter().any(|range| Span::of(range).overlaps(span));
-            if span.v6 != ipv6 || !fits {
+            if span.family != family || !fits {
                 return Err(AllocError::OutOfRange { within });
             }
             (first, last) = span.hosts();
         }
-        let number = self.pool.next(ipv6, first, last).ok_or(AllocError::Full)?;
-        self.pool.take((ipv6, number));
-        self.hold(key, (ipv6, number));
-        Ok(address(ipv6, number))
+        let number = self.pool.next(family, first, last).ok_or(AllocError::Full)?;
+        self.pool.take((family, number));
+        self.hold(key, (family, number));
+        Ok(address(family, number))
     }
 
     /// Leases one given address of an own block.
@@ -306,18 +308,18 @@ impl LeaseTable {
     }
 
     /// Addresses that could be allocated now.
-    pub fn free(&self, ipv6: bool) -> u64 {
-        clamp(self.pool.free(ipv6))
+    pub fn free(&self, family: Family) -> u64 {
+        clamp(self.pool.free(family))
     }
 
     /// Those of them that were never used or have cooled down.
-    pub fn ready(&self, ipv6: bool, now_ms: u64) -> u64 {
-        clamp(self.pool.ready(ipv6, self.cooldown_ms, now_ms.max(self.clock_ms)))
+    pub fn ready(&self, family: Family, now_ms: u64) -> u64 {
+        clamp(self.pool.ready(family, self.cooldown_ms, now_ms.max(self.clock_ms)))
     }
 
     /// Usable addresses of the own blocks: free, leased or withheld.
-    pub fn owned(&self, ipv6: bool) -> u64 {
-        let own = self.blocks.iter().filter(|span| span.v6 == ipv6);
+    pub fn owned(&self, family: Family) -> u64 {
+        let own = self.blocks.iter().filter(|span| span.family == family);
         clamp(own.map(|span| usable_span(&self.ranges, *span)).sum())
     }
 
@@ -370,51 +372,54 @@ impl LeaseTable {
         }
     }
 
-    fn block_of(&self, (v6, number): Key) -> Option<Span> {
+    fn block_of(&self, (family, number): Key) -> Option<Span> {
         around(
-            self.blocks.range(..=Span { v6, start: number, bits: u8::MAX }).next_back(),
-            v6,
+            self.blocks.range(..=Span { family, start: number, bits: u8::MAX }).next_back(),
+            family,
             number,
         )
     }
 
-    fn withheld_around(&self, (v6, number): Key) -> Option<Span> {
-        let below = self.withheld.range(..=Span { v6, start: number, bits: u8::MAX }).next_back();
-        around(below.map(|(span, _)| span), v6, number)
+    fn withheld_around(&self, (family, number): Key) -> Option<Span> {
+        let below =
+            self.withheld.range(..=Span { family, start: number, bits: u8::MAX }).next_back();
+        around(below.map(|(span, _)| span), family, number)
     }
 
     /// Makes what is own, usable and not leased in `part` of a block free.
     fn fill(&mut self, part: Span, freed: &[(Key, Stamp)]) {
-        let v6 = part.v6;
+        let family = part.family;
         let mut next = Some(part.start);
         let ends = [part.start, part.last()]
             .into_iter()
-            .filter(|end| is_reserved(&self.ranges, address(v6, *end)));
+            .filter(|end| is_reserved(&self.ranges, address(family, *end)));
         let mut taken: BTreeSet<u128> = ends.collect();
-        taken.extend(self.holders.range((v6, part.start)..=(v6, part.last())).map(|(k, _)| k.1));
-        taken.extend(freed.iter().map(|(key, _)| key.1).filter(|n| part.has(v6, *n)));
+        taken.extend(
+            self.holders.range((family, part.start)..=(family, part.last())).map(|(k, _)| k.1),
+        );
+        taken.extend(freed.iter().map(|(key, _)| key.1).filter(|n| part.has(family, *n)));
         for number in taken {
             if let Some(first) = next
                 && first < number
             {
-                self.pool.add_fresh(v6, first, number - 1);
+                self.pool.add_fresh(family, first, number - 1);
             }
             next = number.checked_add(1);
         }
         if let Some(first) = next {
-            self.pool.add_fresh(v6, first, part.last());
+            self.pool.add_fresh(family, first, part.last());
         }
     }
 }
 
-fn around(below: Option<&Span>, v6: bool, number: u128) -> Option<Span> {
-    below.copied().filter(|span| span.has(v6, number))
+fn around(below: Option<&Span>, family: Family, number: u128) -> Option<Span> {
+    below.copied().filter(|span| span.has(family, number))
 }
 
 /// Drops what lies inside another span of the set.
 fn disjoint(mut spans: Vec<Span>) -> BTreeSet<Span> {
     // Of two spans with one start the larger must come first.
-    spans.sort_by_key(|span| (span.v6, span.start, u8::MAX - span.bits));
+    spans.sort_by_key(|span| (span.family, span.start, u8::MAX - span.bits));
     let mut kept: BTreeSet<Span> = BTreeSet::new();
     let mut last: Option<Span> = None;
     for span in spans {

@@ -3,10 +3,12 @@
 
 use std::collections::BTreeMap;
 
+use weft_proto::Family;
+
 use crate::net::Span;
 
 /// Family and number of an address.
-pub(super) type Key = (bool, u128);
+pub(super) type Key = (Family, u128);
 /// When an address was freed, and its place among those freed at once.
 pub(super) type Stamp = (u64, u64);
 
@@ -19,32 +21,35 @@ struct Intervals {
 }
 
 impl Intervals {
-    fn insert(&mut self, v6: bool, first: u128, last: u128) {
+    fn insert(&mut self, family: Family, first: u128, last: u128) {
         if first <= last {
-            self.by_first.insert((v6, first), last);
+            self.by_first.insert((family, first), last);
             let size = (last - first).saturating_add(1);
-            self.count[usize::from(v6)] = self.count[usize::from(v6)].saturating_add(size);
+            self.count[family as usize] = self.count[family as usize].saturating_add(size);
         }
     }
 
     /// Takes `first..=last` out; returns what of it was in.
-    fn cut(&mut self, v6: bool, first: u128, last: u128) -> Vec<(u128, u128)> {
-        let start = match self.by_first.range(..=(v6, first)).next_back() {
-            Some((&(family, start), &end)) if family == v6 && end >= first => start,
+    fn cut(&mut self, family: Family, first: u128, last: u128) -> Vec<(u128, u128)> {
+        let start = match self.by_first.range(..=(family, first)).next_back() {
+            Some((&(below, start), &end)) if below == family && end >= first => start,
             _ => first,
         };
-        let hit: Vec<_> =
-            self.by_first.range((v6, start)..=(v6, last)).map(|(key, end)| (key.1, *end)).collect();
+        let hit: Vec<_> = self
+            .by_first
+            .range((family, start)..=(family, last))
+            .map(|(key, end)| (key.1, *end))
+            .collect();
         let mut taken = Vec::with_capacity(hit.len());
         for (from, to) in hit {
-            self.by_first.remove(&(v6, from));
+            self.by_first.remove(&(family, from));
             let size = (to - from).saturating_add(1);
-            self.count[usize::from(v6)] = self.count[usize::from(v6)].saturating_sub(size);
+            self.count[family as usize] = self.count[family as usize].saturating_sub(size);
             if from < first {
-                self.insert(v6, from, first - 1);
+                self.insert(family, from, first - 1);
             }
             if to > last {
-                self.insert(v6, last + 1, to);
+                self.insert(family, last + 1, to);
             }
             taken.push((from.max(first), to.min(last)));
         }
@@ -52,14 +57,14 @@ impl Intervals {
     }
 
     /// The lowest address of a family in `first..=last`.
-    fn first_within(&self, v6: bool, first: u128, last: u128) -> Option<u128> {
-        if let Some((key, &end)) = self.by_first.range(..=(v6, first)).next_back()
-            && key.0 == v6
+    fn first_within(&self, family: Family, first: u128, last: u128) -> Option<u128> {
+        if let Some((key, &end)) = self.by_first.range(..=(family, first)).next_back()
+            && key.0 == family
             && end >= first
         {
             return Some(first);
         }
-        self.by_first.range((v6, first)..=(v6, last)).next().map(|(key, _)| key.1)
+        self.by_first.range((family, first)..=(family, last)).next().map(|(key, _)| key.1)
     }
 }
 
@@ -67,7 +72,7 @@ impl Intervals {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Pool {
     fresh: Intervals,
-    freed: BTreeMap<(bool, Stamp), u128>,
+    freed: BTreeMap<(Family, Stamp), u128>,
     stamps: BTreeMap<Key, Stamp>,
     /// Addresses in `stamps`, IPv4 and IPv6.
     count: [u128; 2],
@@ -76,8 +81,8 @@ pub(super) struct Pool {
 
 impl Pool {
     /// Adds addresses never used before.
-    pub(super) fn add_fresh(&mut self, v6: bool, first: u128, last: u128) {
-        self.fresh.insert(v6, first, last);
+    pub(super) fn add_fresh(&mut self, family: Family, first: u128, last: u128) {
+        self.fresh.insert(family, first, last);
     }
 
     /// A stamp later than all others of the same time.
@@ -89,32 +94,33 @@ impl Pool {
     /// What was freed later, by a clock that was ahead, counts as freed now. Its order stays.
     pub(super) fn freed_by(&mut self, now_ms: u64) {
         self.stamps.values_mut().for_each(|stamp| stamp.0 = stamp.0.min(now_ms));
-        let freed = self.stamps.iter().map(|((v6, number), stamp)| ((*v6, *stamp), *number));
+        let freed =
+            self.stamps.iter().map(|((family, number), stamp)| ((*family, *stamp), *number));
         self.freed = freed.collect();
     }
 
     /// Adds a used address; it was not free before.
-    pub(super) fn add_freed(&mut self, (v6, number): Key, stamp: Stamp) {
-        self.freed.insert((v6, stamp), number);
-        self.stamps.insert((v6, number), stamp);
-        self.count[usize::from(v6)] += 1;
+    pub(super) fn add_freed(&mut self, (family, number): Key, stamp: Stamp) {
+        self.freed.insert((family, stamp), number);
+        self.stamps.insert((family, number), stamp);
+        self.count[family as usize] += 1;
     }
 
-    fn take_freed(&mut self, (v6, number): Key) -> bool {
-        let Some(stamp) = self.stamps.remove(&(v6, number)) else { return false };
-        self.freed.remove(&(v6, stamp));
-        self.count[usize::from(v6)] -= 1;
+    fn take_freed(&mut self, (family, number): Key) -> bool {
+        let Some(stamp) = self.stamps.remove(&(family, number)) else { return false };
+        self.freed.remove(&(family, stamp));
+        self.count[family as usize] -= 1;
         true
     }
 
     /// Takes one address out; false if it was not free.
-    pub(super) fn take(&mut self, (v6, number): Key) -> bool {
-        self.take_freed((v6, number)) || !self.fresh.cut(v6, number, number).is_empty()
+    pub(super) fn take(&mut self, (family, number): Key) -> bool {
+        self.take_freed((family, number)) || !self.fresh.cut(family, number, number).is_empty()
     }
 
     /// Takes a whole prefix out; returns the freed ones in it.
     pub(super) fn take_span(&mut self, span: Span) -> Vec<(Key, Stamp)> {
-        self.fresh.cut(span.v6, span.start, span.last());
+        self.fresh.cut(span.family, span.start, span.last());
         let freed = self.freed_in(span);
         for (key, _) in &freed {
             self.take_freed(*key);
@@ -124,10 +130,10 @@ impl Pool {
 
     /// The address to use next: the lowest never used one, else the one freed
     /// longest ago. Among all of a family, or in `first..=last` only.
-    pub(super) fn next(&self, v6: bool, first: u128, last: u128) -> Option<u128> {
-        self.fresh.first_within(v6, first, last).or_else(|| {
+    pub(super) fn next(&self, family: Family, first: u128, last: u128) -> Option<u128> {
+        self.fresh.first_within(family, first, last).or_else(|| {
             self.freed
-                .range((v6, (0, 0))..=(v6, (u64::MAX, u64::MAX)))
+                .range((family, (0, 0))..=(family, (u64::MAX, u64::MAX)))
                 .map(|(_, number)| *number)
                 .find(|number| (first..=last).contains(number))
         })
@@ -141,7 +147,7 @@ impl Pool {
     /// What was freed in a prefix and not used since.
     pub(super) fn freed_in(&self, span: Span) -> Vec<(Key, Stamp)> {
         self.stamps
-            .range((span.v6, span.start)..=(span.v6, span.last()))
+            .range((span.family, span.start)..=(span.family, span.last()))
             .map(|(key, stamp)| (*key, *stamp))
             .collect()
     }
@@ -149,22 +155,22 @@ impl Pool {
     /// True if something in the prefix was used and freed since `since_ms`.
     pub(super) fn any_freed_in(&self, span: Span, since_ms: u64) -> bool {
         self.stamps
-            .range((span.v6, span.start)..=(span.v6, span.last()))
+            .range((span.family, span.start)..=(span.family, span.last()))
             .any(|(_, stamp)| stamp.0 >= since_ms)
     }
 
-    pub(super) fn free(&self, v6: bool) -> u128 {
-        self.fresh.count[usize::from(v6)].saturating_add(self.count[usize::from(v6)])
+    pub(super) fn free(&self, family: Family) -> u128 {
+        self.fresh.count[family as usize].saturating_add(self.count[family as usize])
     }
 
     /// Addresses that need not cool down any more at `now_ms`.
-    pub(super) fn ready(&self, v6: bool, cooldown_ms: u64, now_ms: u64) -> u128 {
+    pub(super) fn ready(&self, family: Family, cooldown_ms: u64, now_ms: u64) -> u128 {
         let cooled = self
             .freed
-            .range((v6, (0, 0))..=(v6, (u64::MAX, u64::MAX)))
+            .range((family, (0, 0))..=(family, (u64::MAX, u64::MAX)))
             .take_while(|((_, stamp), _)| now_ms.saturating_sub(stamp.0) >= cooldown_ms)
             .count() as u128;
-        self.fresh.count[usize::from(v6)].saturating_add(cooled)
+        self.fresh.count[family as usize].saturating_add(cooled)
     }
 
     pub(super) fn serial(&self) -> u64 {

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use weft_proto::Family;
 use weft_proto::id::{ClusterId, NodeId, RequestId};
 use weft_proto::ledger::{Block, Op, Outcome, Refusal};
 
@@ -28,7 +29,9 @@ impl Ledger {
             Op::Join { node, name, ranges, replace } => {
                 self.join(cluster, *node, name, ranges, *replace)
             }
-            Op::Acquire { node, ipv6, count } => self.acquire(*node, *ipv6, *count),
+            Op::Acquire { node, ipv6, count } => {
+                self.acquire(*node, Family::from_flag(*ipv6), *count)
+            }
             Op::Claim { node, address } => self.claim(*node, *address),
             Op::Release { node, prefixes } => self.release(*node, prefixes),
             Op::Transfer { from, to, prefix } => self.transfer(*from, *to, prefix),
@@ -56,11 +59,11 @@ impl Ledger {
             // asks again may have been given the last of it.
             Op::Acquire { node, ipv6, .. }
                 if self.members.contains_key(node)
-                    && !self.has_some_for(*node, *ipv6)
-                    && self.quarantined(*ipv6) == 0
+                    && !self.has_some_for(*node, Family::from_flag(*ipv6))
+                    && self.quarantined(Family::from_flag(*ipv6)) == 0
                     && self.requests.recall(request).is_none() =>
             {
-                let ranges = self.family(*ipv6);
+                let ranges = self.ranges_of(Family::from_flag(*ipv6));
                 (!ranges.is_empty()).then_some(Refusal::Exhausted { ranges })
             }
             // Who asks again may have been given it, and have handed it over since.
@@ -164,22 +167,21 @@ impl Ledger {
         Ok(holder)
     }
 
-    fn acquire(&mut self, node: NodeId, ipv6: bool, count: u32) -> Answer {
+    fn acquire(&mut self, node: NodeId, family: Family, count: u32) -> Answer {
         self.known(node)?;
         if !(1..=MAX_ACQUIRE).contains(&count) {
             return Err(Refusal::Bad(format!("{count} blocks asked for, 1 to {MAX_ACQUIRE} go")));
         }
-        let family = self.family(ipv6);
-        if family.is_empty() {
-            let name = if ipv6 { "IPv6" } else { "IPv4" };
-            return Err(Refusal::Bad(format!("the cluster has no {name} range")));
+        let ranges = self.ranges_of(family);
+        if ranges.is_empty() {
+            return Err(Refusal::Bad(format!("the cluster has no {family} range")));
         }
         self.room(1)?;
         let mut blocks: Vec<Block> = Vec::new();
         while blocks.len() < count as usize && self.space.len() < MAX_PREFIXES {
-            let Some(span) = self.space.pick(&self.ranges, node, ipv6) else { break };
+            let Some(span) = self.space.pick(&self.ranges, node, family) else { break };
             // A fragment helps who would get nothing, not who has whole blocks.
-            let whole = range_of(&self.ranges, span.v6, span.start)
+            let whole = range_of(&self.ranges, span.family, span.start)
                 .is_some_and(|range| span.bits >= crate::net::block_bits(range));
             if !whole && !blocks.is_empty() {
                 break;
@@ -190,7 +192,7 @@ impl Ledger {
             }
         }
         if blocks.is_empty() {
-            return Err(Refusal::Exhausted { ranges: family });
+            return Err(Refusal::Exhausted { ranges });
         }
         Ok(Outcome::Granted(blocks))
     }
@@ -198,18 +200,18 @@ impl Ledger {
     fn claim(&mut self, node: NodeId, address: IpAddr) -> Answer {
         self.known(node)?;
         let prefix = IpNet::from(address);
-        let (v6, number) = number(address);
+        let (family, number) = number(address);
         let misfit = |why: &str| Refusal::OutOfRange {
             prefix,
             ranges: self.ranges.clone(),
             why: why.to_owned(),
         };
-        let range =
-            range_of(&self.ranges, v6, number).ok_or_else(|| misfit("the address lies outside"))?;
+        let range = range_of(&self.ranges, family, number)
+            .ok_or_else(|| misfit("the address lies outside"))?;
         if is_reserved(&self.ranges, address) {
             return Err(misfit("the first and last address of a range are never given out"));
         }
-        match self.space.at(v6, number) {
+        match self.space.at(family, number) {
             Some((span, Holder::Owned { owner, epoch })) if owner == node => {
                 Ok(Outcome::Granted(vec![Block { prefix: span.net(), owner, epoch }]))
             }
@@ -229,7 +231,7 @@ impl Ledger {
                 self.room(1)?;
                 let span = self
                     .space
-                    .free_around(range, v6, number)
+                    .free_around(range, family, number)
                     .ok_or(Refusal::NotOwner { prefix, owner: None })?;
                 Ok(Outcome::Granted(vec![self.give(node, span)]))
             }
@@ -305,8 +307,8 @@ impl Ledger {
     }
 
     /// The ranges of a family.
-    fn family(&self, ipv6: bool) -> Vec<IpNet> {
-        self.ranges.iter().copied().filter(|range| Span::of(range).v6 == ipv6).collect()
+    fn ranges_of(&self, family: Family) -> Vec<IpNet> {
+        self.ranges.iter().copied().filter(|range| Span::of(range).family == family).collect()
     }
 
     fn known(&self, node: NodeId) -> Result<(), Refusal> {
@@ -361,7 +363,10 @@ pub fn check_range(range: &IpNet) -> Result<(), String> {
     if !is_aligned(range) {
         return Err(format!("{range} is not aligned: did you mean {}?", range.trunc()));
     }
-    let (widest, narrowest) = if Span::of(range).v6 { (16, 126) } else { (4, 30) };
+    let (widest, narrowest) = match Family::of_net(range) {
+        Family::V4 => (4, 30),
+        Family::V6 => (16, 126),
+    };
     if !(widest..=narrowest).contains(&range.prefix_len()) {
         return Err(format!("{range} is not between /{widest} and /{narrowest}"));
     }

@@ -21,6 +21,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use weft_proto::Family;
 use weft_proto::id::{ClusterId, NodeId, RequestId};
 use weft_proto::ledger::{Block, Command, Outcome, Refusal};
 use weft_proto::wire::v1::LedgerHead;
@@ -186,8 +187,8 @@ impl Ledger {
 
     /// The block an address lies in, if somebody owns it.
     pub fn owner_of(&self, address: IpAddr) -> Option<Block> {
-        let (v6, number) = number(address);
-        self.space.at(v6, number).and_then(|(span, by)| owned(span, by))
+        let (family, number) = number(address);
+        self.space.at(family, number).and_then(|(span, by)| owned(span, by))
     }
 
     /// All members, sorted by id.
@@ -212,18 +213,18 @@ impl Ledger {
 
     /// Addresses of a family that are neither owned nor at rest, reserved ones
     /// included.
-    pub fn unowned(&self, ipv6: bool) -> u128 {
+    pub fn unowned(&self, family: Family) -> u128 {
         let all: u128 =
-            self.ranges.iter().map(Span::of).filter(|s| s.v6 == ipv6).map(Span::size).sum();
+            self.ranges.iter().map(Span::of).filter(|s| s.family == family).map(Span::size).sum();
         let held: u128 =
-            self.space.iter().map(|(s, _)| s).filter(|s| s.v6 == ipv6).map(Span::size).sum();
+            self.space.iter().map(|(s, _)| s).filter(|s| s.family == family).map(Span::size).sum();
         all.saturating_sub(held)
     }
 
     /// True if `node` would be given addresses of a family: of those that nobody owns, a
     /// reserved one is of no use.
-    pub fn has_some_for(&self, node: NodeId, ipv6: bool) -> bool {
-        self.space.pick(&self.ranges, node, ipv6).is_some()
+    pub fn has_some_for(&self, node: NodeId, family: Family) -> bool {
+        self.space.pick(&self.ranges, node, family).is_some()
     }
 
     /// A host's address in a subnet that is neither owned nor at rest at `now_ms`, Unix
@@ -235,21 +236,21 @@ impl Ledger {
             let within = if range.contains(subnet) { subnet } else { range };
             self.space.free_address(&self.ranges, within, subnet.hosts(), now_ms)
         };
-        ranges.find_map(free).map(|number| address(subnet.v6, number))
+        ranges.find_map(free).map(|number| address(subnet.family, number))
     }
 
     /// Addresses of a family at rest.
-    pub fn quarantined(&self, ipv6: bool) -> u128 {
-        self.rested(ipv6, u64::MAX)
+    pub fn quarantined(&self, family: Family) -> u128 {
+        self.rested(family, u64::MAX)
     }
 
     /// Addresses of a family at rest of which the quarantine is over at `now_ms`, Unix
     /// milliseconds. They count as at rest until the next command, which says what
     /// time it is, and can be had by it.
-    pub fn rested(&self, ipv6: bool, now_ms: u64) -> u128 {
+    pub fn rested(&self, family: Family, now_ms: u64) -> u128 {
         self.space
             .resting()
-            .filter(|(span, _, until_ms)| span.v6 == ipv6 && *until_ms <= now_ms)
+            .filter(|(span, _, until_ms)| span.family == family && *until_ms <= now_ms)
             .map(|(span, ..)| span.size())
             .sum()
     }

@@ -265,7 +265,7 @@ fn fit(
 ) -> Result<Span, String> {
     let span = Span::of(prefix);
     let in_range =
-        range_of(&ledger.ranges, span.v6, span.start).is_some_and(|range| range.contains(span));
+        range_of(&ledger.ranges, span.family, span.start).is_some_and(|range| range.contains(span));
     if !is_aligned(prefix) || !in_range {
         return Err(format!("{prefix} is no part of a range"));
     }

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
+use weft_proto::Family;
 use weft_proto::id::NodeId;
 
 use crate::net::{Span, block_bits, usable_span};
@@ -36,7 +37,7 @@ pub(super) enum Conflict {
     Resting(u64),
 }
 
-type Key = (bool, u128);
+type Key = (Family, u128);
 
 /// The held prefixes and two indexes over them.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -52,14 +53,16 @@ impl Space {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (Span, Holder)> + '_ {
-        self.held.iter().map(|(&(v6, start), held)| (Span { v6, start, bits: held.bits }, held.by))
+        self.held
+            .iter()
+            .map(|(&(family, start), held)| (Span { family, start, bits: held.bits }, held.by))
     }
 
     pub(super) fn owned_by(&self, node: NodeId) -> impl Iterator<Item = (Span, u64)> + '_ {
-        let all = (node, (false, 0))..=(node, (true, u128::MAX));
+        let all = (node, (Family::V4, 0))..=(node, (Family::V6, u128::MAX));
         self.by_owner.range(all).filter_map(|(_, key)| match self.held.get(key) {
             Some(Held { bits, by: Holder::Owned { epoch, .. } }) => {
-                Some((Span { v6: key.0, start: key.1, bits: *bits }, *epoch))
+                Some((Span { family: key.0, start: key.1, bits: *bits }, *epoch))
             }
             _ => None,
         })
@@ -72,17 +75,17 @@ impl Space {
         keys.sort_unstable();
         keys.into_iter().filter_map(|key| match self.held.get(&key) {
             Some(Held { bits, by: Holder::Resting { former, until_ms } }) => {
-                Some((Span { v6: key.0, start: key.1, bits: *bits }, *former, *until_ms))
+                Some((Span { family: key.0, start: key.1, bits: *bits }, *former, *until_ms))
             }
             _ => None,
         })
     }
 
     /// The held prefix around an address.
-    pub(super) fn at(&self, v6: bool, number: u128) -> Option<(Span, Holder)> {
-        let (&(family, start), held) = self.held.range(..=(v6, number)).next_back()?;
-        let span = Span { v6: family, start, bits: held.bits };
-        span.has(v6, number).then_some((span, held.by))
+    pub(super) fn at(&self, family: Family, number: u128) -> Option<(Span, Holder)> {
+        let (&(below, start), held) = self.held.range(..=(family, number)).next_back()?;
+        let span = Span { family: below, start, bits: held.bits };
+        span.has(family, number).then_some((span, held.by))
     }
 
     pub(super) fn is_free(&self, span: Span) -> bool {
@@ -91,7 +94,7 @@ impl Space {
 
     /// Adds a holding. The caller has checked that the span is free.
     pub(super) fn insert(&mut self, span: Span, by: Holder) {
-        let key = (span.v6, span.start);
+        let key = (span.family, span.start);
         match by {
             Holder::Owned { owner, .. } => drop(self.by_owner.insert((owner, key))),
             Holder::Resting { until_ms, .. } => drop(self.by_end.insert((until_ms, key))),
@@ -110,15 +113,15 @@ impl Space {
     /// Frees a prefix; what its holders keep is split into aligned parts of
     /// unchanged epoch.
     pub(super) fn carve(&mut self, part: Span) {
-        let first = self.at(part.v6, part.start).map_or(part.start, |(span, _)| span.start);
+        let first = self.at(part.family, part.start).map_or(part.start, |(span, _)| span.start);
         let touched: Vec<_> = self
             .held
-            .range((part.v6, first)..=(part.v6, part.last()))
+            .range((part.family, first)..=(part.family, part.last()))
             .map(|(&key, &held)| (key, held))
             .collect();
         for (key, held) in touched {
             self.remove(key);
-            let whole = Span { v6: key.0, start: key.1, bits: held.bits };
+            let whole = Span { family: key.0, start: key.1, bits: held.bits };
             if whole.bits > part.bits {
                 for rest in whole.without(part) {
                     self.insert(rest, held.by);
@@ -129,7 +132,7 @@ impl Space {
 
     /// How many entries [`Self::carve`] may add.
     pub(super) fn splits(&self, part: Span) -> usize {
-        self.at(part.v6, part.start)
+        self.at(part.family, part.start)
             .map_or(0, |(span, _)| usize::from(span.bits.saturating_sub(part.bits)))
     }
 
@@ -137,7 +140,7 @@ impl Space {
     pub(super) fn check_owned(&self, node: NodeId, part: Span) -> Result<(), Conflict> {
         let mut next = part.start;
         loop {
-            let block = match self.at(part.v6, next) {
+            let block = match self.at(part.family, next) {
                 Some((block, Holder::Owned { owner, .. })) if owner == node => block,
                 Some((_, Holder::Owned { owner, .. })) => {
                     return Err(Conflict::Owner(Some(owner)));
@@ -158,7 +161,7 @@ impl Space {
     pub(super) fn evict(&mut self, node: NodeId, clock_ms: u64, until_ms: u64) {
         let blocks: Vec<_> = self.owned_by(node).map(|(span, _)| span).collect();
         for span in blocks {
-            self.remove((span.v6, span.start));
+            self.remove((span.family, span.start));
             if until_ms > clock_ms {
                 self.insert(span, Holder::Resting { former: node, until_ms });
             }
@@ -177,13 +180,13 @@ impl Space {
 
     /// The free stretches of a prefix, as first and last address.
     fn gaps(&self, within: Span) -> impl Iterator<Item = (u128, u128)> + '_ {
-        let v6 = within.v6;
+        let family = within.family;
         // First address not looked at yet; none when the end has been reached.
-        let mut next = match self.at(v6, within.start) {
+        let mut next = match self.at(family, within.start) {
             Some((span, _)) => span.last().checked_add(1),
             None => Some(within.start),
         };
-        let mut held = self.held.range((v6, within.start)..=(v6, within.last()));
+        let mut held = self.held.range((family, within.start)..=(family, within.last()));
         std::iter::from_fn(move || {
             loop {
                 let first = next.filter(|&first| first <= within.last())?;
@@ -191,7 +194,7 @@ impl Space {
                     next = None;
                     return Some((first, within.last()));
                 };
-                next = Span { v6, start, bits: entry.bits }.last().checked_add(1);
+                next = Span { family, start, bits: entry.bits }.last().checked_add(1);
                 if start > first {
                     return Some((first, start - 1));
                 }
@@ -210,11 +213,11 @@ impl Space {
     ) -> Option<u128> {
         let rested = self
             .resting()
-            .filter(|(span, _, until_ms)| *until_ms <= now_ms && span.v6 == within.v6)
+            .filter(|(span, _, until_ms)| *until_ms <= now_ms && span.family == within.family)
             .map(|(span, ..)| (span.start, span.last()));
         let mut free = self.gaps(within).chain(rested);
         free.find_map(|(start, end)| {
-            first_useful(ranges, within.v6, (start.max(first), end.min(last)), 0)
+            first_useful(ranges, within.family, (start.max(first), end.min(last)), 0)
         })
         .map(|span| span.start)
     }
@@ -223,22 +226,23 @@ impl Space {
     /// at the start of the largest free prefix, which leaves room to grow. If
     /// no whole block is free, the largest smaller prefix. Never a prefix
     /// without a single usable address.
-    pub(super) fn pick(&self, ranges: &[IpNet], node: NodeId, v6: bool) -> Option<Span> {
-        self.pick_near(ranges, node, v6).or_else(|| self.pick_apart(ranges, v6))
+    pub(super) fn pick(&self, ranges: &[IpNet], node: NodeId, family: Family) -> Option<Span> {
+        self.pick_near(ranges, node, family).or_else(|| self.pick_apart(ranges, family))
     }
 
-    fn pick_near(&self, ranges: &[IpNet], node: NodeId, v6: bool) -> Option<Span> {
+    fn pick_near(&self, ranges: &[IpNet], node: NodeId, family: Family) -> Option<Span> {
         let own: Vec<_> = self
             .owned_by(node)
             .map(|(span, _)| span)
-            .filter(|span| span.v6 == v6)
-            .filter_map(|span| Some((span, range_of(ranges, v6, span.start)?)))
+            .filter(|span| span.family == family)
+            .filter_map(|span| Some((span, range_of(ranges, family, span.start)?)))
             .collect();
         for level in 1..=NEIGHBOURHOOD {
             for &(span, range) in &own {
                 let bits = block_bits(range);
-                let around = Span::around(v6, span.start, (bits + level).min(range.bits));
-                let found = self.gaps(around).find_map(|gap| first_useful(ranges, v6, gap, bits));
+                let around = Span::around(family, span.start, (bits + level).min(range.bits));
+                let found =
+                    self.gaps(around).find_map(|gap| first_useful(ranges, family, gap, bits));
                 if found.is_some() {
                     return found;
                 }
@@ -247,19 +251,19 @@ impl Space {
         None
     }
 
-    fn pick_apart(&self, ranges: &[IpNet], v6: bool) -> Option<Span> {
+    fn pick_apart(&self, ranges: &[IpNet], family: Family) -> Option<Span> {
         // (is a whole block, size of the free prefix it comes from, block)
         let mut best: Option<(bool, u8, Span)> = None;
-        for range in ranges.iter().map(Span::of).filter(|range| range.v6 == v6) {
+        for range in ranges.iter().map(Span::of).filter(|range| range.family == family) {
             let block = block_bits(range);
             for (first, last) in self.gaps(range) {
-                let Some(room) = Span::largest_in(v6, first, last) else { continue };
+                let Some(room) = Span::largest_in(family, first, last) else { continue };
                 let whole = room.bits >= block;
                 if best.is_some_and(|(w, bits, _)| (w, bits) >= (whole, room.bits)) {
                     continue;
                 }
                 let from = if room.bits == 0 { (first, last) } else { (room.start, room.last()) };
-                if let Some(span) = first_useful(ranges, v6, from, block.min(room.bits)) {
+                if let Some(span) = first_useful(ranges, family, from, block.min(room.bits)) {
                     best = Some((whole, room.bits, span));
                 }
             }
@@ -269,26 +273,26 @@ impl Space {
 
     /// The standard block around an address, or the largest part of it that is
     /// free and holds the address. The address itself must be free.
-    pub(super) fn free_around(&self, range: Span, v6: bool, number: u128) -> Option<Span> {
+    pub(super) fn free_around(&self, range: Span, family: Family, number: u128) -> Option<Span> {
         (0..=block_bits(range))
             .rev()
-            .map(|bits| Span::around(v6, number, bits))
+            .map(|bits| Span::around(family, number, bits))
             .find(|span| self.is_free(*span))
     }
 }
 
 /// The range an address lies in.
-pub(super) fn range_of(ranges: &[IpNet], v6: bool, number: u128) -> Option<Span> {
-    ranges.iter().map(Span::of).find(|range| range.has(v6, number))
+pub(super) fn range_of(ranges: &[IpNet], family: Family, number: u128) -> Option<Span> {
+    ranges.iter().map(Span::of).find(|range| range.has(family, number))
 }
 
 /// The first aligned prefix in a gap that has a usable address. Only single
 /// addresses can have none, and at most the two ends of ranges that touch
 /// follow each other, so three tries are enough.
-fn first_useful(ranges: &[IpNet], v6: bool, gap: (u128, u128), bits: u8) -> Option<Span> {
+fn first_useful(ranges: &[IpNet], family: Family, gap: (u128, u128), bits: u8) -> Option<Span> {
     let (mut first, last) = gap;
     for _ in 0..3 {
-        let span = Span::first_in(v6, first, last, bits)?;
+        let span = Span::first_in(family, first, last, bits)?;
         if usable_span(ranges, span) > 0 {
             return Some(span);
         }

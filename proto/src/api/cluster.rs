@@ -1,8 +1,10 @@
 //! `GET /v1/cluster`: how all nodes are, as one of them finds by asking.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
-use super::{Condition, Health, Status};
+use super::{Condition, Health, Reason, Status};
 
 /// Most conditions that a node tells of itself, so that an answer stays small.
 const MAX_CONDITIONS: usize = 20;
@@ -49,6 +51,20 @@ impl From<Status> for NodeSummary {
     }
 }
 
+impl NodeSummary {
+    /// Forgets that it misses these nodes, and is as well as it would be without them.
+    fn leave_out(&mut self, silent: &BTreeSet<String>) {
+        let before = self.conditions.len();
+        self.conditions.retain(|it| {
+            let known = !it.about.is_empty() && it.about.iter().all(|name| silent.contains(name));
+            it.reason != Reason::PeerDead || !known
+        });
+        if self.conditions.len() < before {
+            self.health = self.conditions.iter().map(|it| it.health).max().unwrap_or_default();
+        }
+    }
+}
+
 /// All nodes of the cluster, the worst first.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ClusterStatus {
@@ -60,7 +76,14 @@ pub struct ClusterStatus {
 
 impl ClusterStatus {
     /// Sorts the nodes: the worst first, silent ones before others that are as bad, then by name.
+    ///
+    /// A node that is silent has a line of its own. That the others miss it is no trouble of theirs.
     pub fn new(mut nodes: Vec<NodeSummary>) -> Self {
+        let silent: BTreeSet<String> =
+            nodes.iter().filter(|node| !node.answers).map(|node| node.name.clone()).collect();
+        for node in &mut nodes {
+            node.leave_out(&silent);
+        }
         nodes.sort_by(|a, b| (b.health, a.answers, &a.name).cmp(&(a.health, b.answers, &b.name)));
         Self { health: nodes.first().map(|node| node.health).unwrap_or_default(), nodes }
     }
@@ -89,6 +112,31 @@ mod tests {
         let names: Vec<_> = cluster.nodes.iter().map(|node| node.name.as_str()).collect();
         assert_eq!(names, ["c", "e", "d", "a", "b"]);
         assert_eq!(ClusterStatus::new(vec![]).health, Health::Ok);
+    }
+
+    #[test]
+    fn who_misses_a_silent_node_is_well() {
+        let node = |name: &str, answers, missed: &[&str]| {
+            let found = |reason| Condition::new(Health::Degraded, reason, "", "");
+            let missed = found(Reason::PeerDead).about(missed.iter().copied());
+            NodeSummary {
+                name: name.into(),
+                health: Health::Degraded,
+                answers,
+                conditions: vec![if answers { missed } else { found(Reason::AgentSilent) }],
+                ..NodeSummary::default()
+            }
+        };
+        let nodes = vec![
+            node("n1", true, &["n3"]),
+            // Nobody else says that of n1.
+            node("n2", true, &["n1", "n3"]),
+            node("n3", false, &[]),
+        ];
+        let cluster = ClusterStatus::new(nodes);
+        let seen: Vec<_> = cluster.nodes.iter().map(|it| (it.name.as_str(), it.health)).collect();
+        let expected = [("n3", Health::Degraded), ("n2", Health::Degraded), ("n1", Health::Ok)];
+        assert_eq!((cluster.health, seen.as_slice()), (Health::Degraded, expected.as_slice()));
     }
 
     #[test]

@@ -65,4 +65,6 @@ messages! {
     83 / 1 v1::TunnelPort, limit 16;
     90 / 1 v1::SummaryAsk, limit 16;
     91 / 1 v1::Summary, limit 64 << 10;
+    92 / 1 v1::TakeoverAsk, limit 16;
+    93 / 1 v1::TakeoverReply, limit 256 << 10;
 }

@@ -105,7 +105,7 @@ pub struct Swim(#[serde(with = "whole")] pub Vec<u8>);
 
 /// What everybody may know of a node. Last writer wins by (incarnation, version);
 /// only the node itself writes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
     /// Who.
     pub node: NodeId,
@@ -145,16 +145,9 @@ impl NodeRecord {
             name: name.into(),
             incarnation,
             version: 1,
-            underlay: Vec::new(),
             mesh_port: MESH_PORT,
-            overlay: Vec::new(),
-            raft_id: None,
-            ledger_index: 0,
-            free4: 0,
-            free6: 0,
-            leases: 0,
-            software: String::new(),
             mtu: 1450,
+            ..Self::default()
         }
     }
 }
@@ -376,7 +369,7 @@ pub struct ProposeReply {
 /// "The ledger has no free block: hand me some of yours."
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Donate {
-    /// True for IPv6.
+    /// True for IPv6; these bytes are frozen, so it cannot become a [`crate::Family`].
     pub ipv6: bool,
     /// One given address, or any.
     pub address: Option<IpAddr>,
@@ -487,6 +480,33 @@ pub struct SummaryAsk;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
     /// [`crate::api::NodeSummary`] as JSON: what people read may gain fields between versions.
+    #[serde(with = "whole")]
+    pub json: Vec<u8>,
+}
+
+/// "How far are you on the way from another network to this one?", and, with a wish, "go there". Who
+/// asks is a member of the mesh, where only root can have it asked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TakeoverAsk {
+    /// What an operator wants of the node; `None`: only to know.
+    pub wish: Option<TakeoverWish>,
+}
+
+/// Where a node is to go.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TakeoverWish {
+    /// It takes over the pods of the other network.
+    On,
+    /// It gives them back.
+    Undo,
+    /// It removes what is left of the other network.
+    Finish,
+}
+
+/// Answer to [`TakeoverAsk`]; a wish is on disk by then.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TakeoverReply {
+    /// [`crate::api::NodeTakeover`] as JSON: what people read may gain fields between versions.
     #[serde(with = "whole")]
     pub json: Vec<u8>,
 }

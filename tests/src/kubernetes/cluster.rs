@@ -193,6 +193,11 @@ impl KubeCluster {
         self.options.families
     }
 
+    /// Those that a cluster would have.
+    pub fn chosen_families() -> Result<&'static [Family]> {
+        Ok(Options::chosen()?.families)
+    }
+
     /// The API server's own address of that family.
     pub fn api(&self, family: Family) -> SocketAddr {
         SocketAddr::new(family.control_plane(), PORTS[0])

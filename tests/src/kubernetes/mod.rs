@@ -10,6 +10,7 @@ pub mod api;
 pub mod binaries;
 pub mod cluster;
 pub mod family;
+pub mod flannel;
 pub mod home;
 pub mod images;
 pub mod kubectl;

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::KubeCluster;
 use super::family::Family;
 use super::kubectl::write_json;
+use super::node::KubeNode;
 
 const PLUGINS: &str = "/usr/lib/cni";
 
@@ -20,16 +21,20 @@ fn subnet(family: Family, number: u8) -> String {
     }
 }
 
+/// Copies the plugins to a node.
+pub(super) fn copy(node: &KubeNode) -> Result<()> {
+    for name in ["bridge", "host-local", "loopback", "portmap"] {
+        fs::copy(Path::new(PLUGINS).join(name), node.file("opt/cni/bin").join(name))
+            .with_context(|| format!("no {PLUGINS}/{name}: install containernetworking-plugins"))?;
+    }
+    Ok(())
+}
+
 /// Installs `bridge`, `host-local` and `portmap` on every node, each with its own subnet, routed
 /// over the nodes.
 pub fn install(cluster: &KubeCluster) -> Result<()> {
     for node in cluster.nodes() {
-        for name in ["bridge", "host-local", "loopback", "portmap"] {
-            fs::copy(Path::new(PLUGINS).join(name), node.file("opt/cni/bin").join(name))
-                .with_context(|| {
-                    format!("no {PLUGINS}/{name}: install containernetworking-plugins")
-                })?;
-        }
+        copy(node)?;
         let others = cluster.nodes().iter().filter(|other| other.number() != node.number());
         for other in others {
             for family in cluster.families() {

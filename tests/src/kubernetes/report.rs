@@ -52,11 +52,16 @@ impl Report {
         value
     }
 
+    /// False if only others were asked for.
+    pub fn wants(&self, name: &str) -> bool {
+        self.only.is_empty() || self.only.iter().any(|word| name.contains(word))
+    }
+
     /// A step that may fail without stopping the others; what fails is tried once more, for
     /// these are real programs on a machine that others use, too. Returns whether it went
     /// well at last; steps that were not asked for are left out, and did.
     pub fn step(&mut self, name: &str, mut work: impl FnMut() -> Result<String>) -> bool {
-        if !self.only.is_empty() && !self.only.iter().any(|word| name.contains(word)) {
+        if !self.wants(name) {
             println!("          left out: {name}");
             return true;
         }

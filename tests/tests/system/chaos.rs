@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow, ensure};
 use weft_lab::netns::Netns;
 use weft_lab::topology::PodPlan;
+use weft_proto::api::Reason;
 use weft_tests::captured_log::{told, took};
 use weft_tests::conditions::SOON;
 use weft_tests::seeded_rng::Dice;
@@ -92,7 +93,7 @@ fn the_same_key_again_and_again_leaks_nothing() -> Result {
     audit::exactly(node, &pods.iter().collect::<Vec<_>>())?;
     // The same things were repaired many times, and nobody but the runtime did it.
     let conditions = node.status()?.conditions;
-    ensure!(conditions.iter().all(|c| c.reason != "KernelFight"), "{conditions:?}");
+    ensure!(conditions.iter().all(|c| c.reason != Reason::KernelFight), "{conditions:?}");
     Ok(())
 }
 

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use weft_lab::netns::Netns;
 use weft_lab::pods::{Answer, Call, Shim};
 use weft_lab::topology::PodPlan;
-use weft_proto::api::Health;
+use weft_proto::api::{Health, Reason};
 use weft_proto::names::ADD_OVER;
 use weft_tests::cluster::READY;
 use weft_tests::conditions::{wait_condition, wait_no_condition, wait_status};
@@ -250,14 +250,14 @@ fn a_configuration_that_comes_first_is_named() -> Result {
     std::fs::write(&other, r#"{"name":"weave","plugins":[{"type":"weave-net"}]}"#)?;
     cluster.node_mut(1).start()?;
     let node = cluster.node(1);
-    let said = wait_condition(node, "CniNotFirst")?;
+    let said = wait_condition(node, &Reason::CniNotFirst)?;
     ensure!(said.health == Health::Broken, "new pods go elsewhere: {said:?}");
     ensure!(said.message.contains(other.to_str().context("a path")?), "{said:?}");
     // The advice works.
     let command = said.hint.split("; then ").nth(1).context("a command")?;
     node.exec(&["sh", "-c", command])?;
     ensure!(!other.exists(), "{command}");
-    wait_no_condition(node, "CniNotFirst")
+    wait_no_condition(node, &Reason::CniNotFirst)
 }
 
 #[test]

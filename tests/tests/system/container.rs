@@ -9,7 +9,7 @@ use serde_json::Value;
 use weft_image::{Image, Labels, Program};
 use weft_lab::http;
 use weft_lab::pods::Shim;
-use weft_proto::api::Status;
+use weft_proto::api::{Reason, Status};
 use weft_tests::pinger::Pinger;
 use weft_tests::podman::Podman;
 use weft_tests::{Cluster, Node, Pod, Result, binaries, wait_until};
@@ -197,7 +197,7 @@ fn an_agent_with_the_rights_of_the_manifest_can_do_all() -> Result {
     std::fs::remove_dir_all(nodes[0].spec().run_dir())?;
     wait_until("the agent to say so", PATIENCE, || {
         let status: Status = get(nodes[0], "/v1/status")?.json()?;
-        Ok(status.conditions.iter().any(|c| c.reason == "RunDirRemoved"))
+        Ok(status.conditions.iter().any(|c| c.reason == Reason::RunDirRemoved))
     })?;
     ensure!(status(nodes[0])? == 503, "it says that it is ready");
     podmen[0].remove("weft")?;

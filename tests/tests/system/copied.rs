@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
+use weft_proto::api::Reason;
 use weft_tests::captured_log::{told, took};
 use weft_tests::conditions::{found, wait_condition, wait_no_condition};
 use weft_tests::{Cluster, Node, Result};
@@ -12,7 +13,7 @@ const COPY: usize = 4;
 
 /// The copy says so, and nobody gets an address there.
 fn gives_out_nothing(copy: &Node) -> Result {
-    let said = wait_condition(copy, "IdentityCopied")?;
+    let said = wait_condition(copy, &Reason::IdentityCopied)?;
     println!("{}", said.message);
     ensure!(said.message.contains("172.31.117.12"), "where the other is: {said:?}");
     let readiness = copy.agent()?.readiness()?;
@@ -66,7 +67,7 @@ fn a_copy_of_a_node_gives_out_nothing_beside_the_original() -> Result {
     pods.extend(cluster.add_pods_on(&[1, ORIGINAL])?);
     cluster.assert_unique(&pods)?;
     cluster.assert_reachable(&pods)?;
-    ensure!(found(&cluster.node(ORIGINAL).status()?, "IdentityCopied").is_none());
+    ensure!(found(&cluster.node(ORIGINAL).status()?, &Reason::IdentityCopied).is_none());
     gives_out_nothing(cluster.node(COPY))?;
     // The copy remembers, although nobody tells it any more.
     cluster.node(COPY).cut()?;
@@ -78,7 +79,7 @@ fn a_copy_of_a_node_gives_out_nothing_beside_the_original() -> Result {
     cluster.node_mut(ORIGINAL).kill9()?;
     cluster.node(ORIGINAL).cut()?;
     let serves = cluster.node_mut(COPY).wait_ready(Duration::from_secs(180))?;
-    wait_no_condition(cluster.node(COPY), "IdentityCopied")?;
+    wait_no_condition(cluster.node(COPY), &Reason::IdentityCopied)?;
     let gone = cluster.node(ORIGINAL).plan.name.clone();
     pods.retain(|pod| pod.shim.netns.name() != cluster.node(ORIGINAL).netns().name());
     ensure!(pods.len() == 3, "the pods of {gone} do not count any more");

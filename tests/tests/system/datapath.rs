@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Health, Reason};
 use weft_tests::captured_log::{told, took};
 use weft_tests::conditions::found;
 use weft_tests::{Cluster, Node, Result, wait_until};
@@ -17,7 +17,7 @@ const SEARCHED: Duration = Duration::from_secs(60);
 
 fn data_path(node: &Node) -> Result<Vec<Condition>> {
     let mut conditions = node.status()?.conditions;
-    conditions.retain(|c| c.reason == "DataPath");
+    conditions.retain(|c| c.reason == Reason::DataPath);
     Ok(conditions)
 }
 
@@ -27,7 +27,7 @@ pub(crate) fn wait_well(cluster: &Cluster, nodes: &[usize], healing: bool) -> Re
     wait_until("probes of all peers to come back", NOTICED, || {
         for number in nodes {
             let status = cluster.node(*number).status()?;
-            let blamed = status.conditions.iter().find(|c| c.reason == "DataPath");
+            let blamed = status.conditions.iter().find(|c| c.reason == Reason::DataPath);
             assert!(blamed.is_none_or(|_| healing), "blamed while it starts: {blamed:?}");
             for member in status.mesh.members.iter().filter(|m| m.state == "alive") {
                 if member.overlay_ok != Some(true) || member.overlay_rtt_us.is_none() {
@@ -108,11 +108,11 @@ fn a_blocked_tunnel_is_named_on_both_sides() -> Result {
     wait_until("n1 to miss n3", NOTICED, || {
         let status = cluster.node(1).status()?;
         assert!(
-            status.conditions.iter().all(|c| c.reason != "DataPath"),
+            status.conditions.iter().all(|c| c.reason != Reason::DataPath),
             "blamed instead of dead: {:?}",
             status.conditions
         );
-        Ok(status.conditions.iter().any(|c| c.reason == "PeerDead"))
+        Ok(status.conditions.iter().any(|c| c.reason == Reason::PeerDead))
     })
     .map(drop)
 }
@@ -133,7 +133,8 @@ fn a_path_that_swallows_large_packets_is_named() -> Result {
     println!("after {took:?}: {}", data_path(node)?[0].message);
     // What is dropped is 50 bytes longer than what the pods have sent.
     let took = wait_until("the size that gets through", SEARCHED, || {
-        let said = found(&node.status()?, "MtuTooLarge").context("nothing said of it yet")?;
+        let said =
+            found(&node.status()?, &Reason::MtuTooLarge).context("nothing said of it yet")?;
         Ok(said.message.contains("n1 carries 1350") && said.hint.contains("MTU=1350"))
     })?;
     println!("its size is known {took:?} later");
@@ -141,7 +142,7 @@ fn a_path_that_swallows_large_packets_is_named() -> Result {
     ensure!(data_path(cluster.node(1))?.is_empty(), "{:?}", data_path(cluster.node(1))?);
     unblock(cluster.node(1))?;
     wait_well(&cluster, &[1, 2], true)?;
-    ensure!(found(&node.status()?, "MtuTooLarge").is_none(), "it is over");
+    ensure!(found(&node.status()?, &Reason::MtuTooLarge).is_none(), "it is over");
     Ok(())
 }
 
@@ -170,7 +171,7 @@ fn a_node_that_only_the_mesh_misses_is_not_removed() -> Result {
     wait_well(&cluster, &[1, 2, 3], false)?;
     let start = Instant::now();
     block(cluster.node(3), "udp dport 6783")?;
-    for (here, reason) in [(1, "PeerDead"), (2, "PeerDead"), (3, "NoQuorum")] {
+    for (here, reason) in [(1, Reason::PeerDead), (2, Reason::PeerDead), (3, Reason::NoQuorum)] {
         let named = |c: &Condition| c.reason == reason && c.hint.contains("UDP 6783");
         wait_until(&format!("n{here} to say {reason}, and the port"), NOTICED, || {
             Ok(cluster.node(here).status()?.conditions.iter().any(named))
@@ -202,7 +203,7 @@ fn a_node_that_only_the_mesh_misses_is_not_removed() -> Result {
     for number in [1, 2] {
         cluster.node_mut(number).start()?;
     }
-    let named = |c: &Condition| c.reason == "PeerDead" && c.message.contains("node n3 does");
+    let named = |c: &Condition| c.reason == Reason::PeerDead && c.message.contains("node n3 does");
     for number in [1, 2] {
         cluster.node_mut(number).wait_ready(NOTICED)?;
         wait_until("n3 to be missed all the same", NOTICED, || {

@@ -12,6 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, ensure};
 use nix::sched::{CloneFlags, unshare};
 use serde_json::json;
+use weft_proto::api::Reason;
 use weft_tests::apiserver::objects;
 use weft_tests::captured_log::{told, took};
 use weft_tests::conditions::{SOON, found, wait_condition};
@@ -93,7 +94,7 @@ fn a_full_run_directory_loses_nothing() -> Result {
         };
         ensure!(refused.contains("lease store") && refused.contains("free space"), "{refused}");
         let conditions = node.status()?.conditions;
-        ensure!(conditions.iter().any(|c| c.reason == "RunDirUnwritable"), "{conditions:?}");
+        ensure!(conditions.iter().any(|c| c.reason == Reason::RunDirUnwritable), "{conditions:?}");
         audit::wait_exactly(node, &pods.iter().collect::<Vec<_>>())?;
         // A DEL succeeds, and is not forgotten.
         let gone = pods.remove(0);
@@ -224,7 +225,7 @@ fn a_disk_that_cannot_keep_policy_is_named() -> Result {
         let patience = Duration::from_secs(60);
         let node = cluster.node(1);
         let named = || -> Result<bool> {
-            Ok(node.status()?.conditions.iter().any(|c| c.reason == "PolicyNotKept"))
+            Ok(node.status()?.conditions.iter().any(|c| c.reason == Reason::PolicyNotKept))
         };
         wait_until("what is known of policy on the disk", patience, || Ok(file.exists()))?;
         fill(&state)?;
@@ -307,12 +308,12 @@ fn a_state_directory_that_becomes_read_only_is_named() -> Result {
         // Node 1 would write down where it is.
         cluster.node_mut(2).restart()?;
         let node = cluster.node(1);
-        let said = wait_condition(node, "StateDirUnwritable")?;
+        let said = wait_condition(node, &Reason::StateDirUnwritable)?;
         ensure!(said.message.contains("Read-only"), "{said:?}");
         Pod::attach(node.shim(), plan)?;
         run(&["mount", "-o", "remount,bind,rw", path])?;
         let repaired = wait_until("the condition to go", SOON, || {
-            Ok(found(&node.status()?, "StateDirUnwritable").is_none())
+            Ok(found(&node.status()?, &Reason::StateDirUnwritable).is_none())
         })?;
         let peers = std::fs::read_to_string(state.join("peers.json"))?;
         ensure!(peers.contains(&cluster.node(2).plan.address.to_string()), "{peers}");

@@ -1,7 +1,7 @@
 //! Full disks are named while all still works: the next start of the agent would fail.
 
 use anyhow::ensure;
-use weft_proto::api::Health;
+use weft_proto::api::{Health, Reason};
 use weft_tests::conditions::{wait_condition, wait_no_condition};
 use weft_tests::{Cluster, Result};
 
@@ -17,7 +17,9 @@ fn a_full_disk_is_named_before_anybody_needs_it() -> Result {
         let _disks = [mount(&state)?, mount(&run)?];
         cluster.node_mut(1).restart()?;
         let node = cluster.node(1);
-        for (dir, reason) in [(&state, "StateDirUnwritable"), (&run, "RunDirUnwritable")] {
+        for (dir, reason) in
+            [(&state, &Reason::StateDirUnwritable), (&run, &Reason::RunDirUnwritable)]
+        {
             fill(dir)?;
             let said = wait_condition(node, reason)?;
             ensure!(said.health == Health::Degraded, "nothing has failed yet: {said:?}");

@@ -8,6 +8,7 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use weft_proto::api::Reason;
 use weft_proto::names::{ENCRYPTION_PORT, MESH_PORT, VXLAN_PORT, WIREGUARD};
 use weft_tests::cluster::Builder;
 use weft_tests::conditions::found;
@@ -162,7 +163,8 @@ fn encryption_is_turned_on_and_off_node_by_node_without_a_lost_packet() -> Resul
     wait_encrypted(cluster.node(1), 1)?;
     wait_all_reach(&pods, PATIENCE)?;
     wait_until("n3 alone to be named", PATIENCE, || {
-        let said = found(&cluster.node(1).status()?, "PeerUnencrypted").context("no condition")?;
+        let said =
+            found(&cluster.node(1).status()?, &Reason::PeerUnencrypted).context("no condition")?;
         Ok(said.message.contains("n3") && !said.message.contains("n2"))
     })?;
     let tap = listen(&cluster, &FILLING)?;
@@ -216,7 +218,8 @@ fn a_firewall_that_drops_what_is_or_was_encrypted_cuts_nobody_off() -> Result {
     drop_at(cluster.node(2), "iifname wg-weft")?;
     wait_left([1, 0, 1])?;
     wait_until("the cause to be named", PATIENCE, || {
-        let said = found(&cluster.node(1).status()?, "PeerUnencrypted").context("no condition")?;
+        let said =
+            found(&cluster.node(1).status()?, &Reason::PeerUnencrypted).context("no condition")?;
         Ok(said.message.contains("n2") && said.hint.contains("drops what was decrypted"))
     })?;
     drop_at(cluster.node(3), &format!("udp dport {ENCRYPTION_PORT}"))?;
@@ -232,7 +235,8 @@ fn a_required_tunnel_that_is_blocked_is_named_with_its_port() -> Result {
     drop_at(cluster.node(2), &format!("udp dport {ENCRYPTION_PORT}"))?;
     for (node, other) in [(1, "n2"), (2, "n1")] {
         wait_until("the condition", PATIENCE, || {
-            let said = found(&cluster.node(node).status()?, "DataPath").context("no condition")?;
+            let said =
+                found(&cluster.node(node).status()?, &Reason::DataPath).context("no condition")?;
             Ok(said.message.contains(other) && said.hint.contains(&ENCRYPTION_PORT.to_string()))
         })?;
     }

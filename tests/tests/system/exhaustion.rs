@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use anyhow::{bail, ensure};
 use ipnet::IpNet;
-use weft_proto::api::Health;
+use weft_proto::api::{Health, Reason};
 use weft_tests::conditions::{found, wait_condition, wait_no_condition, wait_status};
 use weft_tests::{Cluster, Result};
 
@@ -17,15 +17,15 @@ fn the_last_addresses_are_told() -> Result {
     let cluster = Cluster::builder().nodes(1).range("10.32.0.0/29").start()?;
     let node = cluster.node(1);
     let mut pods = cluster.add_pods(4)?;
-    ensure!(found(&node.status()?, "AddressesLow").is_none(), "one of six is left");
+    ensure!(found(&node.status()?, &Reason::AddressesLow).is_none(), "one of six is left");
     pods.push(node.add_pod()?);
-    let said = wait_condition(node, "AddressesLow")?;
+    let said = wait_condition(node, &Reason::AddressesLow)?;
     ensure!(said.message.starts_with("0 addresses are left"), "{said:?}");
     ensure!(said.health == Health::Degraded && said.hint.contains("agent grow"), "{said:?}");
     ensure!(node.add_pod().is_err(), "there are but six");
     // One word for one matter.
-    wait_condition(node, "Exhausted")?;
-    wait_no_condition(node, "AddressesLow")
+    wait_condition(node, &Reason::Exhausted)?;
+    wait_no_condition(node, &Reason::AddressesLow)
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn every_address_is_handed_out_exactly_once() -> Result {
     ensure!(node.request("GET", "/status", b"")?.code == 200, "its pod would not be ready");
     wait_status(&node.shim())?;
     let conditions = node.status()?.conditions;
-    ensure!(conditions.iter().any(|c| c.reason == "Exhausted"), "{conditions:?}");
+    ensure!(conditions.iter().any(|c| c.reason == Reason::Exhausted), "{conditions:?}");
 
     // One comes free on one node; another node may have it.
     let Some(gone) = pods.iter().position(|pod| pod.plan.name.starts_with("n1")) else {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
+use weft_proto::api::Reason;
 use weft_tests::{Result, manifest};
 
 const LONGEST: usize = 700;
@@ -38,50 +39,33 @@ fn no_source_file_is_too_long() -> Result {
     Ok(())
 }
 
-/// Reasons of conditions in one source file: the first text after the word.
-fn reasons(source: &str) -> Vec<&str> {
-    let code = source.split("#[cfg(test)]").next().unwrap_or_default();
-    // The type of a field has no text of its own.
-    let words = ["condition(", "Condition::new(", "reason: "];
-    let places = words.into_iter().flat_map(|word| code.split(word).skip(1));
-    places
-        .filter(|rest| !rest.starts_with("String"))
-        .filter_map(|rest| rest.split('"').nth(1))
-        .filter(|text| text.len() > 4 && text.starts_with(|c: char| c.is_ascii_uppercase()))
-        .filter(|text| text.chars().all(|c| c.is_ascii_alphanumeric()))
-        .collect()
-}
-
 #[test]
 fn every_condition_is_explained() -> Result {
     const PAGE: &str = "docs/conditions.md";
-    let root = manifest::path("");
     let page = manifest::read(PAGE)?;
-    let headings: BTreeSet<_> =
-        prose(&page).filter_map(|line| line.strip_prefix("### ")).map(str::to_owned).collect();
+    let headings: BTreeSet<_> = prose(&page).filter_map(|line| line.strip_prefix("### ")).collect();
+    let reasons: BTreeSet<_> = Reason::ALL.iter().map(Reason::as_str).collect();
+    let unknown: Vec<_> = reasons.difference(&headings).collect();
+    ensure!(unknown.is_empty(), "{PAGE} has no heading for {unknown:?}");
+    let root = manifest::path("");
     let mut sources = Vec::new();
     for room in ["agent", "crates"] {
         files(&root.join(room), "rs", &mut sources)?;
     }
-    let (mut used, mut code) = (BTreeSet::new(), String::new());
+    let mut code = String::new();
     for path in sources {
         let for_tests = ["tests", "tests.rs", "sample.rs"];
-        if path.strip_prefix(&root)?.iter().any(|part| for_tests.iter().any(|name| part == *name)) {
-            continue;
+        if !path.strip_prefix(&root)?.iter().any(|part| for_tests.iter().any(|name| part == *name))
+        {
+            code.push_str(&std::fs::read_to_string(&path)?);
         }
-        let source = std::fs::read_to_string(&path)?;
-        // What has conditions there is a Node of Kubernetes.
-        if !path.starts_with(root.join("crates/kube")) {
-            used.extend(reasons(&source).into_iter().map(str::to_owned));
-        }
-        code.push_str(&source);
     }
-    ensure!(used.len() > 20, "conditions are found: {used:?}");
-    let unknown: Vec<_> = used.difference(&headings).collect();
-    ensure!(unknown.is_empty(), "{PAGE} has no heading for {unknown:?}");
-    // Some are conditions of the Node, and made in another way.
-    let said = |reason: &String| code.contains(&format!("\"{reason}\""));
-    let gone: Vec<_> = headings.iter().filter(|reason| !said(reason)).collect();
+    let said = |heading: &str| match reasons.contains(heading) {
+        true => code.contains(&format!("Reason::{heading}")),
+        // A condition of the Node has it.
+        false => code.contains(&format!("\"{heading}\"")),
+    };
+    let gone: Vec<_> = headings.iter().filter(|heading| !said(heading)).collect();
     ensure!(gone.is_empty(), "{PAGE} explains what is never said: {gone:?}");
     Ok(())
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use weft_lab::http::Response;
+use weft_proto::api::Reason;
 use weft_tests::apiserver::objects;
 use weft_tests::conditions::{wait_condition, wait_no_condition};
 use weft_tests::pinger::Pinger;
@@ -74,19 +75,19 @@ fn another_range_than_that_of_the_founding_has_no_effect_on_members() -> Result 
     let node = cluster.node_mut(2);
     node.spec_mut().env.push(("IPALLOC_RANGE".to_owned(), "10.32.0.0/15".to_owned()));
     node.restart()?;
-    let said = wait_condition(node, "RangeIgnored")?;
+    let said = wait_condition(node, &Reason::RangeIgnored)?;
     ensure!(said.hint.contains("IPALLOC_RANGE=10.32.0.0/16"), "{said:?}");
     cluster.wait_ready()?;
     let conditions = cluster.node(2).status()?.conditions;
     let reasons: Vec<_> = conditions.into_iter().map(|c| c.reason).collect();
-    ensure!(reasons == ["RangeIgnored"], "{reasons:?}");
+    ensure!(reasons == [Reason::RangeIgnored], "{reasons:?}");
     let pods = cluster.add_pods_on(&[1, 2])?;
     cluster.assert_reachable(&pods)?;
     // The advice works.
     ensure!(said.hint.contains("agent grow"), "{said:?}");
     let answer = grow(&cluster, 1, "10.32.0.0/15")?;
     ensure!(answer.code == 204, "{answer:?}");
-    wait_no_condition(cluster.node(2), "RangeIgnored")
+    wait_no_condition(cluster.node(2), &Reason::RangeIgnored)
 }
 
 /// Node 1 has no route of its own to any of them.
@@ -121,7 +122,7 @@ fn a_range_that_others_use_is_refused() -> Result {
     // Node 2 does not know better, as one of an earlier version: then node 1 tells of it.
     let answer = grow(&cluster, 2, "10.42.0.0/15")?;
     ensure!(answer.code == 204, "{answer:?}");
-    let said = wait_condition(cluster.node(1), "ServiceOverlap")?;
+    let said = wait_condition(cluster.node(1), &Reason::ServiceOverlap)?;
     ensure!(said.message.contains("10.42.0.0/15") && said.message.contains(SERVICE), "{said:?}");
     Ok(())
 }

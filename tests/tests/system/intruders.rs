@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use weft_config::fingerprint;
 use weft_lab::http;
-use weft_proto::api::Health;
+use weft_proto::api::{Health, Reason};
 use weft_proto::names;
 use weft_tests::conditions::{found, wait_condition};
 use weft_tests::stranger::Stranger;
@@ -57,7 +57,7 @@ fn a_machine_with_another_key_makes_no_member_ill_and_is_forgiven_at_once() -> R
         cluster.node_mut(number).wait_ready(Duration::from_secs(30))?;
     }
     for number in [1, 2] {
-        let note = wait_condition(cluster.node(number), "PeerRefused")?;
+        let note = wait_condition(cluster.node(number), &Reason::PeerRefused)?;
         ensure!(note.health == Health::Ok, "{note:?}");
         ensure!(note.message.contains("another cluster key"), "{note:?}");
         let status = cluster.node(number).status()?;
@@ -66,7 +66,8 @@ fn a_machine_with_another_key_makes_no_member_ill_and_is_forgiven_at_once() -> R
     // The machine itself is told, with what its operator can compare.
     let print = fingerprint(other);
     wait_until("the fingerprint of its key", PATIENCE, || {
-        let said = found(&cluster.node(3).status()?, "RefusedByPeer").context("not refused")?;
+        let said =
+            found(&cluster.node(3).status()?, &Reason::RefusedByPeer).context("not refused")?;
         ensure!(said.health == Health::Broken && said.message.contains(&print), "{said:?}");
         Ok(true)
     })?;
@@ -76,7 +77,7 @@ fn a_machine_with_another_key_makes_no_member_ill_and_is_forgiven_at_once() -> R
     let took = wait_until("nobody to speak of it any more", Duration::from_secs(10), || {
         for node in cluster.nodes() {
             let all = node.status()?.conditions;
-            let still = all.iter().find(|c| c.reason.contains("Refused"));
+            let still = all.iter().find(|c| c.reason.as_str().contains("Refused"));
             ensure!(still.is_none(), "{}: {still:?}", node.plan.name);
         }
         Ok(true)

@@ -8,6 +8,7 @@ use ipnet::IpNet;
 use serde_json::json;
 use weft_lab::http;
 use weft_lab::netns::Netns;
+use weft_proto::api::Reason;
 use weft_tests::conditions::{SOON, wait_condition};
 use weft_tests::reference::port_mappings;
 use weft_tests::stream::{Steady, bulk_in};
@@ -177,7 +178,7 @@ fn no_cluster_is_founded_without_the_family_of_services() -> Result {
         .stopped()
         .start()?;
     cluster.node_mut(1).start()?;
-    let said = wait_condition(cluster.node(1), "ServiceFamily")?;
+    let said = wait_condition(cluster.node(1), &Reason::ServiceFamily)?;
     ensure!(said.message.contains("10.32.0.0/12"), "{said:?}");
     ensure!(cluster.api()?.get("configmaps", "kube-system", "weft")?.is_none(), "it founds");
     RANGE.clone_into(&mut cluster.node_mut(1).spec_mut().range);

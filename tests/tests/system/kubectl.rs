@@ -1,11 +1,11 @@
 //! `kubectl weft` finds the right pod. A stand-in for `kubectl` says what it was asked.
 
-use std::path::PathBuf;
+use std::env;
 use std::process::{Command, Stdio};
-use std::{env, fs};
 
 use anyhow::ensure;
-use weft_tests::{Result, manifest};
+use weft_testkit::TempDir;
+use weft_tests::{Result, manifest, stand_ins};
 
 /// Lists three agents, the first of them not ready; prints what it is to run.
 const KUBECTL: &str = r#"#!/bin/sh
@@ -16,17 +16,12 @@ case "$*" in
 esac
 "#;
 
-struct Path(PathBuf);
+struct Path(TempDir);
 
 impl Path {
-    fn new(name: &str, kubectl: &str) -> Result<Self> {
-        let own = Self(env::temp_dir().join(format!("weft-kubectl-{name}-{}", std::process::id())));
-        fs::create_dir_all(&own.0)?;
-        fs::write(own.0.join("text"), kubectl)?;
-        // Written by another program: a file that is open for writing cannot be run.
-        let install =
-            Command::new("install").arg(own.0.join("text")).arg(own.0.join("kubectl")).status()?;
-        ensure!(install.success(), "install: {install}");
+    fn new(kubectl: &str) -> Result<Self> {
+        let own = Self(TempDir::new());
+        stand_ins::install(&own.0, "kubectl", kubectl)?;
         Ok(own)
     }
 
@@ -43,15 +38,9 @@ impl Path {
     }
 }
 
-impl Drop for Path {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
-    }
-}
-
 #[test]
 fn it_asks_the_agent_of_the_node_or_one_that_is_ready() -> Result {
-    let path = Path::new("pods", KUBECTL)?;
+    let path = Path::new(KUBECTL)?;
     for (arguments, asked) in [
         (&[][..], "exec -n kube-system weft-b -c weft -- agent status --all"),
         (&["--node", "n3", "status"], "exec -n net weft-c -c weft -- agent status"),
@@ -76,7 +65,7 @@ fn it_asks_the_agent_of_the_node_or_one_that_is_ready() -> Result {
 
 #[test]
 fn it_says_where_no_weft_is() -> Result {
-    let path = Path::new("none", "#!/bin/sh\n")?;
+    let path = Path::new("#!/bin/sh\n")?;
     let (code, said) = path.weft(&[])?;
     ensure!(code == Some(2) && said.contains("is weft installed"), "{said}");
     Ok(())

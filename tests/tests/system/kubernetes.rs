@@ -3,15 +3,14 @@
 //! server that is away. The real thing is in `e2e*.rs`.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use serde_json::json;
-use weft_proto::api::Health;
+use weft_proto::api::{Health, Reason};
 use weft_tests::apiserver::{ApiServer, Effect, Logged, Verb, objects};
 use weft_tests::conditions::{SOON, found, wait_condition, wait_no_condition};
-use weft_tests::{Cluster, Node, Pod, Result, wait_until};
+use weft_tests::{Cluster, Node, Result, wait_until};
 
 const SPACE: &str = "kube-system";
 
@@ -157,11 +156,11 @@ fn a_deleted_node_is_evicted_and_may_return() -> Result {
     let mut said = None;
     wait_until("NodeGone", SOON, || {
         let mut all = cluster.nodes().iter().filter_map(|node| node.status().ok());
-        said = all.find_map(|status| found(&status, "NodeGone"));
+        said = all.find_map(|status| found(&status, &Reason::NodeGone));
         Ok(said.is_some())
     })?;
     ensure!(said.as_ref().is_some_and(|said| said.message.contains(&name)), "{said:?}");
-    let said = wait_condition(cluster.node(gone), "NodeMissing")?;
+    let said = wait_condition(cluster.node(gone), &Reason::NodeMissing)?;
     ensure!(said.message.contains(&name), "{said:?}");
     ensure!(owns(cluster.node(leader))?, "a live node is not evicted");
 
@@ -187,8 +186,8 @@ fn a_deleted_node_is_evicted_and_may_return() -> Result {
     cluster.assert_unique(&pods)?;
     cluster.assert_reachable(&pods)?;
     for node in cluster.nodes() {
-        wait_no_condition(node, "NodeGone")?;
-        wait_no_condition(node, "NodeMissing")?;
+        wait_no_condition(node, &Reason::NodeGone)?;
+        wait_no_condition(node, &Reason::NodeMissing)?;
     }
     Ok(())
 }
@@ -301,7 +300,7 @@ fn the_api_server_may_be_away() -> Result {
     cluster.assert_unique(&pods)?;
     cluster.assert_reachable(&pods)?;
     for node in cluster.nodes() {
-        let said = wait_condition(node, "KubernetesAway")?;
+        let said = wait_condition(node, &Reason::KubernetesAway)?;
         ensure!(said.health != Health::Broken, "pods start all the same: {said:?}");
         ensure!(node.status()?.kubernetes.is_some_and(|kubernetes| !kubernetes.reachable));
     }
@@ -309,7 +308,7 @@ fn the_api_server_may_be_away() -> Result {
     cluster.api_mut()?.resume()?;
     let start = std::time::Instant::now();
     for node in cluster.nodes() {
-        wait_no_condition(node, "KubernetesAway")?;
+        wait_no_condition(node, &Reason::KubernetesAway)?;
     }
     println!("no node says that the API server is away: {:?} after its return", start.elapsed());
     cluster.assert_reachable(&pods)?;
@@ -325,7 +324,7 @@ fn a_first_start_waits_for_the_api_server() -> Result {
     }
     let server = cluster.api()?.url();
     for node in cluster.nodes() {
-        let said = wait_condition(node, "KubernetesAway")?;
+        let said = wait_condition(node, &Reason::KubernetesAway)?;
         ensure!(said.message.contains(&server), "it says who is waited for: {said:?}");
         ensure!(!node.agent()?.readiness()?.ready);
     }
@@ -402,7 +401,7 @@ fn a_founder_that_was_late_joins_the_other_cluster_once_its_pods_are_gone() -> R
         [("founder", "n2"), ("founded", "true"), ("cluster", "00112233445566778899aabbccddeeff")];
     cluster.api()?.put(&objects::config_map(SPACE, "weft", &record))?;
     cluster.node_mut(1).start()?;
-    let said = wait_condition(cluster.node(1), "ClusterDiffers")?;
+    let said = wait_condition(cluster.node(1), &Reason::ClusterDiffers)?;
     ensure!(said.health == Health::Broken && said.message.contains("1 lease"), "{said:?}");
     ensure!(cluster.node(1).status()?.node.cluster == own, "its pod needs its address");
     pod.detach()?.ok("DEL")?;
@@ -422,7 +421,7 @@ fn the_secret_changes_the_key() -> Result {
     // Emptied by mistake: that changes nothing, and is told.
     cluster.api()?.edit("secrets", SPACE, "weft", |s| s["data"]["key"] = json!(""))?;
     for node in cluster.nodes() {
-        let told = wait_condition(node, "KubernetesUnusable")?;
+        let told = wait_condition(node, &Reason::KubernetesUnusable)?;
         ensure!(told.message.contains("there is no key in it"), "{told:?}");
     }
     // "new!!" and a line end, in base64: first both are valid, then one.
@@ -433,7 +432,7 @@ fn the_secret_changes_the_key() -> Result {
                 Ok(node.log().matches("the cluster key has changed").count() >= changes)
             })
             .with_context(|| node.log_tail())?;
-            wait_no_condition(node, "KubernetesUnusable")?;
+            wait_no_condition(node, &Reason::KubernetesUnusable)?;
         }
     }
     // Whoever connects now proves the new one.
@@ -457,7 +456,7 @@ fn missing_rights_are_named_and_told_by_events() -> Result {
         cluster.node_mut(number).start()?;
     }
     for node in cluster.nodes() {
-        let said = wait_condition(node, "KubernetesDenied")?;
+        let said = wait_condition(node, &Reason::KubernetesDenied)?;
         ensure!(said.message.contains("secrets") && said.hint.contains("secrets"), "{said:?}");
         ensure!(said.health == Health::Broken, "without a key there is no start: {said:?}");
     }
@@ -468,7 +467,7 @@ fn missing_rights_are_named_and_told_by_events() -> Result {
     let api = cluster.api()?;
     for node in cluster.nodes() {
         wait_until("the other right to be missed", SOON, || {
-            let said = found(&node.status()?, "KubernetesDenied");
+            let said = found(&node.status()?, &Reason::KubernetesDenied);
             Ok(said.is_some_and(|said| said.message.contains("nodes/status")))
         })?;
         wait_until("an Event on the Node", SOON, || {
@@ -484,7 +483,7 @@ fn missing_rights_are_named_and_told_by_events() -> Result {
     api.lift(status);
     for node in cluster.nodes() {
         wait_network(api, &node.plan.name)?;
-        wait_no_condition(node, "KubernetesDenied")?;
+        wait_no_condition(node, &Reason::KubernetesDenied)?;
         wait_until("an Event that it is over", SOON, || {
             Ok(api.events()?.iter().any(|event| {
                 event.reason == "KubernetesDenied"
@@ -493,78 +492,6 @@ fn missing_rights_are_named_and_told_by_events() -> Result {
             }))
         })?;
     }
-    Ok(())
-}
-
-/// A cluster whose pods reach each other; the address of node 2, and one that it can have next.
-fn about_to_move() -> Result<(Cluster, Vec<Pod>, [Ipv4Addr; 2])> {
-    let cluster = Cluster::builder().kubernetes().start()?;
-    let pods = cluster.add_pods(1)?;
-    cluster.assert_reachable(&pods)?;
-    let IpAddr::V4(old) = cluster.node(2).plan.address else { bail!("no IPv4 underlay") };
-    Ok((cluster, pods, [old, Ipv4Addr::from(u32::from(old) + 100)]))
-}
-
-#[test]
-fn a_nodes_new_address_is_followed() -> Result {
-    let (cluster, pods, [old, new]) = about_to_move()?;
-    let node = cluster.node(2);
-    let length = cluster.plan.base.prefix_len();
-    node.exec(&["sysctl", "-qw", "net.ipv4.conf.eth0.promote_secondaries=1"])?;
-    node.netns().ip(&format!("addr add {new}/{length} dev eth0\n"))?;
-    cluster.api()?.edit("nodes", "", "n2", |node| objects::set_addresses(node, &[new.into()]))?;
-    wait_until("n2 to live at its new address", SOON, || {
-        Ok(node.status()?.node.underlay.first() == Some(&new.into()))
-    })
-    .with_context(|| node.log_tail())?;
-    node.netns().ip(&format!("addr del {old}/{length} dev eth0\n"))?;
-    wait_moved(&cluster, &pods, new.into())
-}
-
-/// Waits until the others know node 2 at this address, and its pod is reached.
-fn wait_moved(cluster: &Cluster, pods: &[Pod], new: IpAddr) -> Result {
-    for other in [1, 3] {
-        wait_until("the others to know it", SOON, || {
-            let members = cluster.node(other).status()?.mesh.members;
-            Ok(members.iter().any(|m| m.name == "n2" && m.underlay.first() == Some(&new)))
-        })?;
-    }
-    for (from, to) in [(0, 1), (1, 2), (2, 1)] {
-        pods[from].wait_ping(pods[to].address(), SOON)?;
-    }
-    Ok(())
-}
-
-/// As DHCP gives it to a node of k3s, whose kubelet keeps to the address that it was started with.
-#[test]
-fn a_new_address_is_used_though_the_node_never_tells_it() -> Result {
-    let (cluster, pods, [old, new]) = about_to_move()?;
-    let node = cluster.node(2);
-    let (gateway, length) = (cluster.plan.gateway, cluster.plan.base.prefix_len());
-    node.netns().ip(&format!(
-        "addr del {old}/{length} dev eth0\naddr add {new}/{length} dev eth0\n\
-         route replace default via {gateway}\n"
-    ))?;
-    wait_moved(&cluster, &pods, new.into()).with_context(|| node.log_tail())?;
-    wait_condition(node, "NodeAddress")?;
-    Ok(())
-}
-
-/// As machines of Vagrant, whose first interface has the same address everywhere.
-#[test]
-fn nodes_with_the_same_address_are_told_so() -> Result {
-    let shared = Ipv4Addr::new(10, 0, 2, 15);
-    let mut cluster = Cluster::builder().nodes(2).kubernetes().stopped().start()?;
-    for node in cluster.nodes() {
-        node.netns().ip(&format!("addr add {shared}/24 dev eth0\n"))?;
-        let name = &node.plan.name;
-        cluster.api()?.edit("nodes", "", name, |n| objects::set_addresses(n, &[shared.into()]))?;
-    }
-    cluster.node_mut(1).start()?;
-    cluster.wait_ready()?;
-    cluster.node_mut(2).start()?;
-    let told = wait_condition(cluster.node(2), "PeerIsSelf")?;
-    ensure!(told.message.contains("n1") && told.hint.contains("--node-ip"), "{told:?}");
     Ok(())
 }
 
@@ -588,7 +515,7 @@ fn an_outage_ends_without_a_storm() -> Result {
 
     cluster.api()?.stop()?;
     for node in cluster.nodes() {
-        wait_condition(node, "KubernetesAway")?;
+        wait_condition(node, &Reason::KubernetesAway)?;
     }
     // So long that nobody can go on where he was.
     cluster.api()?.compact();
@@ -596,7 +523,7 @@ fn an_outage_ends_without_a_storm() -> Result {
     let start = std::time::Instant::now();
     cluster.api_mut()?.resume()?;
     for node in cluster.nodes() {
-        wait_no_condition(node, "KubernetesAway")?;
+        wait_no_condition(node, &Reason::KubernetesAway)?;
     }
     wait_until("the watches to be back", SOON, || Ok(watching(&cluster)? >= watched))?;
     let news = cluster.api()?.counts().since(&before);

@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 
 use anyhow::{Context, ensure};
 use weft_lab::netns::Netns;
-use weft_proto::api::{Health, KubernetesStatus};
+use weft_proto::api::{Health, KubernetesStatus, Reason};
 use weft_tests::apiserver::{Verb, objects};
 use weft_tests::conditions::{SOON, found, wait_api, wait_condition, wait_no_condition};
 use weft_tests::{Cluster, Node, Result, binaries, wait_until};
@@ -106,7 +106,7 @@ fn endpoints_stand_in_for_a_dead_service_address() -> Result {
         })
         .with_context(|| node.log_tail())?;
         ensure!(kubernetes(node)?.server.contains(&dead.to_string()), "what is configured");
-        ensure!(found(&node.status()?, "KubernetesAway").is_none(), "it is not away");
+        ensure!(found(&node.status()?, &Reason::KubernetesAway).is_none(), "it is not away");
     }
     let program = binaries::agent()?;
     let program = program.to_str().context("a path")?;
@@ -159,7 +159,7 @@ fn a_server_that_warms_up_is_not_blamed() -> Result {
     cluster.api_mut()?.resume()?;
     let node = cluster.node(1);
     node.wait_log(&["WARN", "get secrets", "it was granted before"], SOON)?;
-    ensure!(found(&node.status()?, "KubernetesDenied").is_none());
+    ensure!(found(&node.status()?, &Reason::KubernetesDenied).is_none());
     let api = cluster.api()?;
     api.lift(rule);
     let granted = || -> u64 {
@@ -173,7 +173,7 @@ fn a_server_that_warms_up_is_not_blamed() -> Result {
 
     // Taken away for good.
     api.deny(Verb::Get, "secrets");
-    let said = wait_condition(node, "KubernetesDenied")?;
+    let said = wait_condition(node, &Reason::KubernetesDenied)?;
     ensure!(said.hint.contains("secrets"), "{said:?}");
     node.wait_log(&["ERROR", "get secrets", "missing: Role rule"], SOON)?;
     wait_until("an Event on the Node", SOON, || {
@@ -189,7 +189,7 @@ fn services_inside_the_pod_network_are_named() -> Result {
     cluster.api()?.put(&objects::service_cidr(&[SERVICES, "fd00:5::/112"]))?;
     cluster.node_mut(1).start()?;
     let node = cluster.node(1);
-    let said = wait_condition(node, "ServiceOverlap")?;
+    let said = wait_condition(node, &Reason::ServiceOverlap)?;
     ensure!(said.health == Health::Broken, "a first start goes no further: {said:?}");
     ensure!(said.message.contains(SERVICES) && said.message.contains("10.32.0.0/12"), "{said:?}");
     ensure!(!node.agent()?.readiness()?.ready);
@@ -206,12 +206,12 @@ fn services_inside_the_pod_network_are_named() -> Result {
         object["spec"]["cidrs"] = serde_json::json!(["10.96.0.0/16"]);
     })?;
     cluster.node_mut(1).wait_ready(2 * SOON)?;
-    wait_no_condition(cluster.node(1), "ServiceOverlap")?;
+    wait_no_condition(cluster.node(1), &Reason::ServiceOverlap)?;
 
     // Where a node works already, it is told and works on.
     cluster.api()?.put(&objects::service_cidr(&["10.0.0.0/8"]))?;
     cluster.node_mut(1).restart()?;
-    let said = wait_condition(cluster.node(1), "ServiceOverlap")?;
+    let said = wait_condition(cluster.node(1), &Reason::ServiceOverlap)?;
     ensure!(said.message.contains("10.0.0.0/8"), "{said:?}");
     let pods = cluster.add_pods_on(&[1, 1])?;
     cluster.assert_reachable(&pods)?;
@@ -220,7 +220,7 @@ fn services_inside_the_pod_network_are_named() -> Result {
     cluster.api()?.serve("servicecidrs.networking.k8s.io", false);
     cluster.node_mut(2).start()?;
     cluster.node_mut(2).wait_ready(SOON)?;
-    ensure!(found(&cluster.node(2).status()?, "ServiceOverlap").is_none());
+    ensure!(found(&cluster.node(2).status()?, &Reason::ServiceOverlap).is_none());
     let log = cluster.node(2).log();
     ensure!(!log.contains("servicecidrs"), "nothing is said of it:\n{log}");
     Ok(())
@@ -234,7 +234,7 @@ fn an_api_server_inside_the_pod_network_stops_a_first_start() -> Result {
     let real = cluster.api()?.address();
     cluster.api()?.put(&objects::endpoints(SocketAddr::new(INSIDE.parse()?, 6443)))?;
     cluster.node_mut(1).start()?;
-    let said = wait_condition(cluster.node(1), "RangeOverlap")?;
+    let said = wait_condition(cluster.node(1), &Reason::RangeOverlap)?;
     ensure!(said.health == Health::Broken && said.message.contains(INSIDE), "{said:?}");
     let routes = cluster.node(1).exec(&["ip", "route"])?;
     ensure!(!routes.contains("10.32.0.0/12"), "{routes}");
@@ -256,11 +256,11 @@ fn routes_into_the_pod_network_stop_a_first_start_only() -> Result {
         node.netns().ip(&routes)?;
     }
     cluster.node_mut(1).restart()?;
-    let said = wait_condition(cluster.node(1), "RouteOverlap")?;
+    let said = wait_condition(cluster.node(1), &Reason::RouteOverlap)?;
     ensure!(said.message.contains(INSIDE), "{said:?}");
 
     cluster.node_mut(2).start()?;
-    let said = wait_condition(cluster.node(2), "RangeOverlap")?;
+    let said = wait_condition(cluster.node(2), &Reason::RangeOverlap)?;
     ensure!(said.health == Health::Broken && said.message.contains(INSIDE), "{said:?}");
     ensure!(!said.message.contains("10.0.0.0/8"), "that one takes nothing from pods: {said:?}");
     ensure!(!cluster.node(2).agent()?.readiness()?.ready);
@@ -269,7 +269,7 @@ fn routes_into_the_pod_network_stop_a_first_start_only() -> Result {
         node.netns().ip(&remove)?;
     }
     cluster.node_mut(2).wait_ready(SOON)?;
-    wait_no_condition(cluster.node(1), "RouteOverlap")?;
+    wait_no_condition(cluster.node(1), &Reason::RouteOverlap)?;
     let pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods).map(drop)
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context, ensure};
 use ipnet::IpNet;
 use serde_json::{Value, json};
-use weft_proto::api::Health;
+use weft_proto::api::{Health, Reason};
 use weft_tests::apiserver::{ApiServer, objects};
 use weft_tests::conditions::{SOON, wait_condition, wait_no_condition};
 use weft_tests::{Cluster, Node, Result, wait_until};
@@ -112,7 +112,7 @@ fn a_kubernetes_that_has_lost_its_memory_ends_no_cluster() -> Result {
     node.start()?;
     node.wait_ready(SOON)?;
     // By then it has looked for the record, too.
-    wait_condition(node, "NodeMissing")?;
+    wait_condition(node, &Reason::NodeMissing)?;
     node.add_pod()?.detach()?.ok("DEL")?;
     ensure!(node.status()?.node.cluster == old, "it stays what it was");
     ensure!(api.get("configmaps", "kube-system", "weft")?.is_none(), "no record of it here");
@@ -143,7 +143,7 @@ fn a_kubernetes_of_before_that_comes_back_ends_no_cluster() -> Result {
     api.put(&objects::config_map("kube-system", "weft", &record))?;
     move_to(&api, &kubeconfig, cluster.node_mut(1))?;
     let node = cluster.node(1);
-    let said = wait_condition(node, "ClusterDiffers")?;
+    let said = wait_condition(node, &Reason::ClusterDiffers)?;
     ensure!(said.health == Health::Degraded && said.message.contains(BEFORE), "{said:?}");
     node.add_pod()?.detach()?.ok("DEL")?;
     ensure!(node.status()?.node.cluster == mine, "it stays what it was");
@@ -153,7 +153,7 @@ fn a_kubernetes_of_before_that_comes_back_ends_no_cluster() -> Result {
     let mark = |node: &mut Value| node["metadata"]["annotations"]["weft.io/join"] = json!(mine);
     api.edit("nodes", "", "n1", mark)?;
     api.delete("configmaps", "kube-system", "weft")?;
-    wait_no_condition(node, "ClusterDiffers")?;
+    wait_no_condition(node, &Reason::ClusterDiffers)?;
     wait_until("a record of this cluster", SOON, || {
         let record = api.get("configmaps", "kube-system", "weft")?;
         Ok(record.is_some_and(|record| record["data"]["cluster"] == json!(mine)))
@@ -175,7 +175,7 @@ fn another_kubernetes_that_answers_a_running_agent_ends_no_cluster() -> Result {
     cluster.api()?.restore(other.backup());
     cluster.api_mut()?.resume()?;
     // Nothing holds it: it has no pods.
-    let said = wait_condition(cluster.node(1), "ClusterDiffers")?;
+    let said = wait_condition(cluster.node(1), &Reason::ClusterDiffers)?;
     ensure!(said.health == Health::Degraded, "{said:?}");
     cluster.node(1).add_pod()?.detach()?.ok("DEL")?;
     ensure!(cluster.node(1).status()?.node.cluster == old, "it stays what it was");
@@ -184,7 +184,7 @@ fn another_kubernetes_that_answers_a_running_agent_ends_no_cluster() -> Result {
     cluster.api()?.stop()?;
     cluster.api()?.restore(right);
     cluster.api_mut()?.resume()?;
-    wait_no_condition(cluster.node(1), "ClusterDiffers")
+    wait_no_condition(cluster.node(1), &Reason::ClusterDiffers)
 }
 
 #[test]
@@ -214,7 +214,7 @@ fn a_machine_from_another_cluster_joins_the_one_it_is_in() -> Result {
     let kept = std::fs::read_dir(cluster.node(2).spec().state_dir())?.flatten();
     let kept = kept.filter(|entry| entry.path().join("consensus.redb").exists());
     ensure!(kept.count() == 1, "the old ledger is kept");
-    let said = wait_condition(cluster.node(3), "ClusterDiffers")?;
+    let said = wait_condition(cluster.node(3), &Reason::ClusterDiffers)?;
     ensure!(said.health == Health::Broken && said.message.contains("1 lease"), "{said:?}");
     ensure!(!cluster.node(3).agent()?.readiness()?.ready);
     ensure!(cluster.node(3).add_pod().is_err(), "it would be in the old network");
@@ -238,7 +238,7 @@ fn a_machine_from_another_cluster_joins_the_one_it_is_in() -> Result {
         node["metadata"]["annotations"]["weft.io/cluster"] = json!(new);
     })?;
     cluster.api_mut()?.resume()?;
-    let said = wait_condition(cluster.node(1), "ClusterDiffers")?;
+    let said = wait_condition(cluster.node(1), &Reason::ClusterDiffers)?;
     ensure!(said.health == Health::Degraded, "{said:?}");
     ensure!(cluster.node(1).status()?.node.cluster == old, "it stays what it was");
     cluster.node(1).add_pod()?.detach()?.ok("DEL")?;

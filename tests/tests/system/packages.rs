@@ -9,31 +9,11 @@ use std::{env, fs};
 use anyhow::{Context, ensure};
 use serde_json::Value;
 use weft_image::{Image, Labels, Program};
+use weft_testkit::TempDir;
 use weft_tests::{Result, binaries, manifest};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const NAME: &str = "ghcr.io/example/weft";
-
-/// A directory that is gone afterwards.
-struct Scratch(PathBuf);
-
-impl Scratch {
-    fn new(name: &str) -> Result<Self> {
-        let own = Self(env::temp_dir().join(format!("weft-{name}-{}", std::process::id())));
-        fs::create_dir_all(&own.0)?;
-        Ok(own)
-    }
-
-    fn join(&self, name: &str) -> PathBuf {
-        self.0.join(name)
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
-    }
-}
 
 fn output(command: &mut Command) -> Result<String> {
     let output = command.stdin(Stdio::null()).output()?;
@@ -52,7 +32,7 @@ fn program(name: &str) -> Program {
 }
 
 /// Packs two programs into `out`, with the scripts of the checkout `from`.
-fn pack(from: &Path, scratch: &Scratch, out: &str) -> Result<PathBuf> {
+fn pack(from: &Path, scratch: &TempDir, out: &str) -> Result<PathBuf> {
     let version = output(Command::new("bash").arg(from.join("deploy/release/version")))?;
     let version = version.trim();
     let programs = scratch.join("programs");
@@ -95,7 +75,7 @@ fn contents(directory: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
 
 #[test]
 fn two_checkouts_pack_the_same_bytes() -> Result {
-    let scratch = Scratch::new("pack")?;
+    let scratch = TempDir::new();
     let other = scratch.join("elsewhere/checkout");
     fs::create_dir_all(&other)?;
     for part in ["deploy", "LICENSE", "CHANGELOG.md", "Cargo.toml"] {
@@ -127,7 +107,7 @@ fn two_checkouts_pack_the_same_bytes() -> Result {
     ensure!(sums.lines().count() == one.len() - 1, "{sums}");
 
     // What is pulled is what was built, by the manifest as by the chart.
-    let tar = scratch.join(&format!("one/weft-image-{VERSION}.tar"));
+    let tar = scratch.join(format!("one/weft-image-{VERSION}.tar"));
     let index: Value =
         serde_json::from_str(&output(Command::new("tar").arg("-xOf").arg(tar).arg("index.json"))?)?;
     let digest = index["manifests"][0]["digest"].as_str().context("no digest")?;
@@ -135,7 +115,7 @@ fn two_checkouts_pack_the_same_bytes() -> Result {
     let chart = output(
         Command::new("tar")
             .arg("-xOf")
-            .arg(scratch.join(&format!("one/weft-chart-{VERSION}.tgz")))
+            .arg(scratch.join(format!("one/weft-chart-{VERSION}.tgz")))
             .args(["weft/files/daemonset.yaml", "weft/files/cleanup.yaml"]),
     )?;
     let count = |text: &str| text.matches(&image).count();
@@ -180,7 +160,7 @@ for left in /etc/weft /etc/default/weft /usr/lib/weft /var/lib/weft /usr/share/d
     test ! -e "$root$left" || { echo "left: $left" >&2; exit 1; }
 done
 "#;
-    let scratch = Scratch::new("install")?;
+    let scratch = TempDir::new();
     let out = pack(&manifest::path(""), &scratch, "out")?;
     let package = out.join(format!("weft_{VERSION}_amd64.deb"));
     let said = output(
@@ -196,7 +176,7 @@ done
 }
 
 /// The directory of the original is mounted over.
-fn scratch_copy(scratch: &Scratch, file: &Path) -> Result<PathBuf> {
+fn scratch_copy(scratch: &TempDir, file: &Path) -> Result<PathBuf> {
     let copy = scratch.join("weft.deb");
     fs::copy(file, &copy)?;
     Ok(copy)
@@ -205,7 +185,7 @@ fn scratch_copy(scratch: &Scratch, file: &Path) -> Result<PathBuf> {
 /// As a package has it: the program in a directory of its own, with a link on the PATH.
 #[test]
 fn the_lab_runs_away_from_the_checkout() -> Result {
-    let scratch = Scratch::new("away")?;
+    let scratch = TempDir::new();
     let (home, bin) = (scratch.join("lib/weft"), scratch.join("bin"));
     fs::create_dir_all(&home)?;
     fs::create_dir_all(&bin)?;
@@ -253,7 +233,7 @@ if error: sys.exit(repr(error))
     ensure!(names.len() > 100 && names.contains(&"openraft") && names.contains(&"glibc"));
     ensure!(!names.contains(&"proptest") && !names.contains(&"weft-tests"), "{names:?}");
 
-    let scratch = Scratch::new("bill")?;
+    let scratch = TempDir::new();
     let file = scratch.join("bill.json");
     fs::write(&file, bill.to_string())?;
     let said = Command::new(manifest::path("tests/pypi"))
@@ -268,14 +248,14 @@ if error: sys.exit(repr(error))
 #[test]
 fn a_new_version_is_written_wherever_the_old_one_was() -> Result {
     const NEXT: &str = "9.8.7-rc.1";
-    let scratch = Scratch::new("version")?;
+    let scratch = TempDir::new();
     for part in ["deploy", "docs", "README.md", "Cargo.toml", "LICENSE", "CHANGELOG.md"] {
-        output(Command::new("cp").arg("-r").arg(manifest::path(part)).arg(&scratch.0))?;
+        output(Command::new("cp").arg("-r").arg(manifest::path(part)).arg(&*scratch))?;
     }
     // It would look for the crates, to write Cargo.lock.
     fs::write(scratch.join("cargo"), "#!/bin/sh\n")?;
     output(Command::new("chmod").arg("+x").arg(scratch.join("cargo")))?;
-    let path = format!("{}:{}", scratch.0.display(), env::var("PATH")?);
+    let path = format!("{}:{}", scratch.display(), env::var("PATH")?);
     let script = || {
         let mut command = Command::new("bash");
         command.arg(scratch.join("deploy/release/version")).env("PATH", &path);
@@ -294,7 +274,7 @@ fn a_new_version_is_written_wherever_the_old_one_was() -> Result {
     ensure!(found(&format!("/weft:{NEXT}"))? >= 4 && found(&format!("ersion: {NEXT}"))? == 2);
 
     // GitHub renames files whose names have other characters, and their checksums are not found then.
-    let out = pack(&scratch.0, &scratch, "out")?;
+    let out = pack(&scratch, &scratch, "out")?;
     let good = |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
     for name in contents(&out)?.keys() {
         ensure!(good(name), "{name}");

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
+use weft_proto::api::Reason;
 use weft_tests::captured_log::{told, took};
 use weft_tests::conditions::{wait_condition, wait_no_condition};
 use weft_tests::{Cluster, PATIENCE, Result, wait_until};
@@ -68,7 +69,7 @@ fn a_node_that_was_cut_off_has_one_ledger_with_the_others_again() -> Result {
         let status = cluster.node(1).status()?;
         Ok(status.mesh.members.iter().any(|m| m.name == "n3" && m.state != "alive"))
     })?;
-    let cause = wait_condition(cluster.node(3), "NoUnderlay")?;
+    let cause = wait_condition(cluster.node(3), &Reason::NoUnderlay)?;
     ensure!(cause.message.starts_with("eth0 has no carrier"), "{}", cause.message);
     // The others decide something, which node 3 has to learn afterwards.
     let answer = cluster.node(1).request("POST", "/v1/ranges", br#"{"range":"10.64.0.0/16"}"#)?;
@@ -83,7 +84,7 @@ fn a_node_that_was_cut_off_has_one_ledger_with_the_others_again() -> Result {
     cluster.node(3).heal()?;
     let ledger = cluster.wait_one_ledger()?;
     let reached = cluster.assert_reachable(&pods)?;
-    wait_no_condition(cluster.node(3), "NoUnderlay")?;
+    wait_no_condition(cluster.node(3), &Reason::NoUnderlay)?;
     told(
         "a node cut off, then connected again",
         "pods start on both sides, from blocks owned there",

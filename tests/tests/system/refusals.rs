@@ -5,6 +5,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use weft_proto::api::Reason;
 use weft_tests::conditions::wait_condition;
 use weft_tests::{Cluster, Node, PATIENCE, Result, wait_until};
 
@@ -100,7 +101,7 @@ fn a_range_that_overlaps_a_host_route() -> Result {
     // A member has no other range to go to.
     cluster.node(3).netns().ip(&format!("route add 10.40.0.0/16 via {gateway}\n"))?;
     cluster.node_mut(3).restart()?;
-    let said = wait_condition(cluster.node(3), "RouteOverlap")?;
+    let said = wait_condition(cluster.node(3), &Reason::RouteOverlap)?;
     ensure!(said.message.contains("10.40.0.0/16"), "{said:?}");
     Ok(())
 }

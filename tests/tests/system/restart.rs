@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result as AnyResult, ensure};
-use weft_proto::api::LeaseInfo;
+use weft_proto::api::{LeaseInfo, Reason};
 use weft_tests::captured_log::{told, took};
 use weft_tests::conditions::{SOON, wait_condition};
 use weft_tests::pinger::Pinger;
@@ -60,14 +60,14 @@ fn traffic_and_leases_survive_kill_9_and_sigterm() -> Result {
 fn a_restart_makes_no_condition_younger() -> Result {
     let mut cluster = Cluster::builder().start()?;
     cluster.node_mut(3).kill9()?;
-    let before = wait_condition(cluster.node(1), "PeerDead")?.since_s.context("no time")?;
+    let before = wait_condition(cluster.node(1), &Reason::PeerDead)?.since_s.context("no time")?;
     let seen = Instant::now();
     let kept = cluster.node(1).spec().run_dir().join("conditions.json");
     wait_until("it to be written down", PATIENCE, || {
         Ok(std::fs::read_to_string(&kept)?.contains("PeerDead"))
     })?;
     cluster.node_mut(1).restart()?;
-    let after = wait_condition(cluster.node(1), "PeerDead")?.since_s.context("no time")?;
+    let after = wait_condition(cluster.node(1), &Reason::PeerDead)?.since_s.context("no time")?;
     let least = before + seen.elapsed().as_secs();
     println!("for {before} s, then, after the restart, for {after} s");
     // Each of the times is cut to whole seconds.

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, ensure};
 use serde_json::json;
+use weft_proto::api::Reason;
 use weft_tests::apiserver::{Verb, objects};
 use weft_tests::conditions::{SOON, wait_condition, wait_no_condition};
 use weft_tests::policy_lab::PolicyLab;
@@ -36,10 +37,10 @@ fn life_of_a_node() -> Result<BTreeSet<String>> {
         Ok(api.events()?.iter().any(|e| e.reason == "NodeMissing" && e.kind == kind))
     };
     api.delete("nodes", "", name)?;
-    wait_condition(node, "NodeMissing")?;
+    wait_condition(node, &Reason::NodeMissing)?;
     wait_until("an Event of it", SOON, || told("Warning"))?;
     api.put(&objects::node(name, node.plan.address))?;
-    wait_no_condition(node, "NodeMissing")?;
+    wait_no_condition(node, &Reason::NodeMissing)?;
     wait_until("an Event of its end", SOON, || told("Normal"))?;
     api.delete("nodes", "", name)?;
     wait_until("an Event to be counted", SOON, || {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use serde_json::json;
+use weft_proto::api::Reason;
 use weft_tests::captured_log::{told, took};
 use weft_tests::conditions::{found, wait_condition};
 use weft_tests::{Cluster, Node, Result, wait_until};
@@ -76,7 +77,7 @@ fn three_of_five_voters_are_removed_at_once_and_then_again() -> Result {
             remove_machine(&mut cluster, *number)?;
         }
         if !silence.is_zero() {
-            let told = wait_condition(cluster.node(here[0]), "NoQuorum")?;
+            let told = wait_condition(cluster.node(here[0]), &Reason::NoQuorum)?;
             ensure!(told.hint.contains("kubectl delete node"), "it says what helps: {told:?}");
             std::thread::sleep(silence);
             let applied = cluster.node(here[0]).status()?.consensus.applied;
@@ -168,7 +169,7 @@ fn nobody_recovers_beside_a_majority_that_lives() -> Result {
         .with_context(|| cluster.node(few[0]).log_tail())?;
     std::thread::sleep(Duration::from_secs(20));
     ensure!(!few_decide(&cluster)?, "two histories");
-    ensure!(found(&cluster.node(few[0]).status()?, "NoQuorum").is_some());
+    ensure!(found(&cluster.node(few[0]).status()?, &Reason::NoQuorum).is_some());
     // Kubernetes ends the agents of Nodes that are gone.
     for number in most {
         cluster.node_mut(*number).kill9()?;

@@ -2,30 +2,24 @@
 //! that would take long or change the machine is a stand-in.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::{env, fs, iter};
 
 use anyhow::ensure;
 use serde_json::Value;
-use weft_tests::{Result, manifest};
+use weft_testkit::TempDir;
+use weft_tests::{Result, manifest, stand_ins};
 
 /// A directory of stand-ins, which note how they are called. It is home and working directory, too.
-struct Machine(PathBuf);
+struct Machine(TempDir);
 
 impl Machine {
-    fn new(name: &str, tools: &[(&str, &str)]) -> Result<Self> {
-        let own = Self(env::temp_dir().join(format!("weft-{name}-{}", std::process::id())));
-        fs::create_dir_all(&own.0)?;
+    fn new(tools: &[(&str, &str)]) -> Result<Self> {
+        let own = Self(TempDir::new());
         let always = [("apt-get", ""), ("sudo", "exec \"$@\""), ("sleep", "")];
         for (tool, does) in always.iter().chain(tools) {
-            let text = own.0.join("text");
             let note = format!("echo \"{tool} $*\" >>'{}'", own.0.join("calls").display());
-            fs::write(&text, format!("#!/bin/sh\n{note}\n{does}\n"))?;
-            // Nobody can run a file that is open for writing, and what is open here is so for a
-            // moment in every process that another test starts. So another program writes it.
-            let install = Command::new("install").arg(&text).arg(own.0.join(tool)).status()?;
-            ensure!(install.success(), "install: {install}");
+            stand_ins::install(&own.0, tool, &format!("#!/bin/sh\n{note}\n{does}\n"))?;
         }
         Ok(own)
     }
@@ -33,13 +27,13 @@ impl Machine {
     /// Runs a script of this repository; what it prints.
     fn run(&self, script: &str, arguments: &[&str]) -> Result<String> {
         let usual = env::var_os("PATH").unwrap_or_default();
-        let path = iter::once(self.0.clone()).chain(env::split_paths(&usual));
+        let path = iter::once(self.0.to_path_buf()).chain(env::split_paths(&usual));
         let output = Command::new("bash")
             .arg(manifest::path(script))
             .args(arguments)
-            .current_dir(&self.0)
+            .current_dir(&*self.0)
             .env("PATH", env::join_paths(path)?)
-            .env("HOME", &self.0)
+            .env("HOME", &*self.0)
             .env_remove("CI_MINUTES")
             .stdin(Stdio::null())
             .output()?;
@@ -55,17 +49,11 @@ impl Machine {
     }
 }
 
-impl Drop for Machine {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
-    }
-}
-
 #[test]
 fn the_plugin_is_built_without_musl_wherever_it_is_to_be() -> Result {
     let rustc = "case $2 in host-tuple) echo x-linux-gnu ;; *) echo /nowhere ;; esac";
     let tools = [("rustc", rustc), ("rustup", "exit 1"), ("cargo", "")];
-    let machine = Machine::new("musl", &tools)?;
+    let machine = Machine::new(&tools)?;
     let cargos = "target/x-linux-gnu/dist";
     fs::create_dir_all(machine.0.join(cargos))?;
     // The image wants it where cargo has put it.
@@ -94,7 +82,7 @@ fn one_image_is_built_for_two_other_machines() -> Result {
         ("aarch64-linux-gnu-gcc", gcc),
         ("x86_64-linux-gnu-gcc", gcc),
     ];
-    let machine = Machine::new("image", &tools)?;
+    let machine = Machine::new(&tools)?;
     machine.run("deploy/image/build.sh", &["amd64", "arm64"])?;
     ensure!(machine.calls("apt-get")? == 0, "nothing is missing");
     for one in ["x86_64", "aarch64"] {
@@ -111,7 +99,7 @@ fn one_image_is_built_for_two_other_machines() -> Result {
     // As where the toolchain is Debian's. What the last one lacks is said before the first is built.
     let rustup = "case $* in *aarch64*) exit 127 ;; esac";
     let tools = tools.map(|(tool, does)| (tool, if tool == "rustup" { rustup } else { does }));
-    let machine = Machine::new("image-without-rustup", &tools)?;
+    let machine = Machine::new(&tools)?;
     let error = machine.run("deploy/image/build.sh", &["amd64", "arm64"]).err();
     let said = error.map(|error| error.to_string()).unwrap_or_default();
     ensure!(said.contains("https://rustup.rs"), "{said}");
@@ -124,11 +112,11 @@ fn packages_wait_for_a_machine_that_installs_its_own() -> Result {
     // It has no static C library.
     let gcc = ("gcc", "echo libc.a");
     let busy = "[ -e free ] || { touch free; echo 'E: Could not get lock /x' >&2; exit 100; }";
-    let machine = Machine::new("busy", &[gcc, ("cargo", ""), ("apt-get", busy)])?;
+    let machine = Machine::new(&[gcc, ("cargo", ""), ("apt-get", busy)])?;
     machine.run("tests/setup.sh", &["build"])?;
     ensure!(machine.calls("apt-get -q update")? == 2, "it waits");
     ensure!(machine.calls("libc6-dev")? > 0, "it installs");
-    let machine = Machine::new("offline", &[gcc, ("cargo", ""), ("apt-get", "exit 100")])?;
+    let machine = Machine::new(&[gcc, ("cargo", ""), ("apt-get", "exit 100")])?;
     ensure!(machine.run("tests/setup.sh", &["build"]).is_err(), "there are no packages");
     ensure!(machine.calls("apt-get")? == 1, "waiting does not help");
     Ok(())
@@ -137,7 +125,7 @@ fn packages_wait_for_a_machine_that_installs_its_own() -> Result {
 #[test]
 fn what_a_kubernetes_cannot_do_is_refused_before_anything_is_built() -> Result {
     let says = "echo Kubernetes v1.30.4";
-    let machine = Machine::new("check", &[("kube-apiserver", says), ("kube-proxy", says)])?;
+    let machine = Machine::new(&[("kube-apiserver", says), ("kube-proxy", says)])?;
     let refused = |directory: &str, proxy: &str, family: &str| -> String {
         let ran = machine.run("tests/kubernetes/check", &[directory, proxy, family]);
         ran.map_or_else(|error| error.to_string(), |_| String::new())
@@ -160,12 +148,13 @@ fn what_a_kubernetes_cannot_do_is_refused_before_anything_is_built() -> Result {
 fn a_change_is_judged_without_the_newest_compiler_and_without_advisories() -> Result {
     // cargo-deny is not there, and its newest version cannot be built.
     let cargo = ("cargo", "case \"$*\" in 'deny --version' | *' cargo-deny') exit 1 ;; esac");
-    let machine = Machine::new("gate", &[cargo, ("make", "[ \"$*\" != advisories ]")])?;
+    let machine = Machine::new(&[cargo, ("make", "[ \"$*\" != advisories ]")])?;
     machine.run(".ci/run", &[])?;
-    for call in ["cargo-deny@", "make deny", "make advisories", "make test", "make e2e E2E=e2e::"] {
+    let e2e = ["make e2e E2E=e2e::refusals e2e::the_manifest", "make e2e E2E=e2e::takeover"];
+    for call in ["cargo-deny@", "make deny", "make advisories", "make test"].iter().chain(&e2e) {
         ensure!(machine.calls(call)? == 1, "{call}");
     }
-    let machine = Machine::new("fault", &[cargo, ("make", "[ \"$*\" != deny ]")])?;
+    let machine = Machine::new(&[cargo, ("make", "[ \"$*\" != deny ]")])?;
     ensure!(machine.run(".ci/run", &[]).is_err(), "a licence that is not allowed");
     ensure!(machine.calls("make test")? == 0, "it ends there");
     Ok(())
@@ -187,13 +176,13 @@ fn only_tests_of_the_whole_system_are_run_once_more() -> Result {
             "case \"$*\" in *--exact*) {again} ;; esac\n\
              cat <<'END'\n{said}\nEND\nexit 101"
         );
-        let machine = Machine::new(name, &[("cargo", cargo.as_str())])?;
+        let machine = Machine::new(&[("cargo", cargo.as_str())])?;
         ensure!(machine.run("tests/run.sh", &["cargo test"]).is_ok() == (tries == 2), "{name}");
         ensure!(machine.calls("cargo test --test system -- --exact")? == tries, "{name}");
     }
     // All tests of a program share one process, and its open files.
     let limits = ("cargo", "[ $(ulimit -Sn) = $(ulimit -Hn) ]");
-    Machine::new("files", &[limits])?.run("tests/run.sh", &["cargo test"]).map(drop)
+    Machine::new(&[limits])?.run("tests/run.sh", &["cargo test"]).map(drop)
 }
 
 #[test]
@@ -202,7 +191,7 @@ fn a_test_that_passes_gets_one_line() -> Result {
         ---- a::good stdout ----\nround trip: 19 us\n\n\nsuccesses:\n    a::good\n\nfailures:\n\n\
         ---- a::bad stdout ----\nno answer\n\n\nfailures:\n    a::bad\n\ntest result: FAILED. 1 passed";
     let cargo = format!("cat <<'END'\n{said}\nEND");
-    let machine = Machine::new("lines", &[("cargo", cargo.as_str())])?;
+    let machine = Machine::new(&[("cargo", cargo.as_str())])?;
     let shown = machine.run("tests/run.sh", &["cargo test"])?;
     ensure!(!shown.contains("19 us") && !shown.contains("successes"), "{shown}");
     for line in ["test a::good ... ok", "no answer", "test result: FAILED"] {
@@ -237,15 +226,18 @@ fn features(arguments: &[&str]) -> Result<BTreeMap<String, BTreeSet<String>>> {
 
 /// Were one feature of one crate another, that crate and all above it would be built twice.
 #[test]
-fn tests_take_over_what_the_lab_has_built() -> Result {
-    let built = "cargo build --release --locked --workspace --bin agent\n";
-    ensure!(manifest::read("Makefile")?.contains(built), "`make programs` does something else");
-    let lab = features(&["build", "--bin", "agent"])?;
+fn tests_reuse_what_make_programs_has_built() -> Result {
+    let mut make = Command::new("make");
+    let recipe = make.args(["--dry-run", "programs"]).current_dir(manifest::path("")).output()?;
+    let recipe = String::from_utf8_lossy(&recipe.stdout);
+    let built = "cargo build --profile release --locked --workspace --bin agent\n";
+    ensure!(recipe.contains(built), "`make programs` does something else: {recipe}");
+    let programs = features(&["build", "--bin", "agent"])?;
     let tests = features(&["test", "--no-run"])?;
-    ensure!(lab.len() > 100, "{lab:?}");
-    for (name, features) in lab {
+    ensure!(programs.len() > 100, "{programs:?}");
+    for (name, features) in programs {
         let there = tests.get(&name).is_some_and(|all| features.is_subset(all));
-        ensure!(there, "{name}: {features:?} for the lab, {:?} for tests", tests.get(&name));
+        ensure!(there, "{name}: {features:?} for programs, {:?} for tests", tests.get(&name));
     }
     Ok(())
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use weft_lab::netns::Netns;
+use weft_proto::api::Reason;
 use weft_tests::{Cluster, Node, PATIENCE, Pod, Result, stream, wait_until};
 
 const SERVICE: &str = "10.96.0.10";
@@ -249,7 +250,7 @@ fn a_forward_chain_that_drops_lets_pods_through() -> Result {
     for node in scene.cluster.nodes() {
         ensure!(drops(node)?, "the policy is not ours to change");
         let told: Vec<_> = node.status()?.conditions.into_iter().map(|c| c.reason).collect();
-        ensure!(!told.contains(&"ForwardDrop".to_owned()), "{told:?}");
+        ensure!(!told.contains(&Reason::ForwardDrop), "{told:?}");
         // A rule of somebody who flushes is not the last word, either.
         node.exec(&["iptables-nft", "-F", "FORWARD"])?;
     }
@@ -269,7 +270,7 @@ fn told_to_keep_off_it_names_what_drops() -> Result {
     let node = cluster.node(1);
     let mut hint = String::new();
     wait_until("the condition", PATIENCE, || {
-        let found = node.status()?.conditions.into_iter().find(|c| c.reason == "ForwardDrop");
+        let found = node.status()?.conditions.into_iter().find(|c| c.reason == Reason::ForwardDrop);
         hint = found.map(|c| c.hint).unwrap_or_default();
         Ok(!hint.is_empty())
     })?;

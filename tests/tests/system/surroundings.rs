@@ -6,6 +6,7 @@ use std::io::{Read, Write};
 use std::net::TcpListener;
 
 use anyhow::ensure;
+use weft_proto::api::Reason;
 use weft_tests::apiserver::objects;
 use weft_tests::conditions::{SOON, found, wait_condition, wait_no_condition};
 use weft_tests::{Cluster, Node, Result, wait_until};
@@ -34,16 +35,16 @@ fn what_does_not_fit_the_pod_network_is_named() -> Result {
     let (api, node) = (cluster.api()?, cluster.node(1));
     let pod = objects::pod("kube-system", "dns").node("n1").running(&["10.85.0.2".parse()?]);
     api.put(&pod.build())?;
-    let said = wait_condition(node, "ForeignPod")?;
+    let said = wait_condition(node, &Reason::ForeignPod)?;
     ensure!(said.message.contains("kube-system/dns (10.85.0.2)"), "{said:?}");
     api.delete("pods", "kube-system", "dns")?;
-    wait_no_condition(node, "ForeignPod")?;
+    wait_no_condition(node, &Reason::ForeignPod)?;
 
     let proxy = proxy(node)?;
     for (range, strange) in [("10.42.0.0/16", true), ("10.0.0.0/8", false)] {
         wait_until(&format!("the agent to judge {range}"), SOON, || {
             answer(&proxy, range)?;
-            Ok(found(&node.status()?, "ClusterCidr").is_some() == strange)
+            Ok(found(&node.status()?, &Reason::ClusterCidr).is_some() == strange)
         })?;
     }
     Ok(())
@@ -59,7 +60,7 @@ fn no_cluster_is_founded_where_kube_proxy_expects_no_pods() -> Result {
     let mut said = None;
     wait_until("the first start to wait", SOON, || {
         answer(&proxy, EXPECTED)?;
-        said = found(&cluster.node(1).status()?, "ClusterCidr");
+        said = found(&cluster.node(1).status()?, &Reason::ClusterCidr);
         Ok(said.is_some())
     })?;
     ensure!(said.is_some_and(|said| said.hint.contains(EXPECTED)), "the range to take is named");
@@ -88,7 +89,11 @@ fn pods_reach_their_node_whatever_table_its_address_has() -> Result {
     // That node's answers leave by the table as before.
     let way = node.exec(&["ip", "route", "get", &other.to_string(), "from", &own.to_string()])?;
     ensure!(way.contains("table 30400"), "{way}");
-    ensure!(found(&node.status()?, "RouteOverlap").is_none(), "{:?}", node.status()?.conditions);
+    ensure!(
+        found(&node.status()?, &Reason::RouteOverlap).is_none(),
+        "{:?}",
+        node.status()?.conditions
+    );
     Ok(())
 }
 

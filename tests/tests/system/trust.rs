@@ -12,6 +12,7 @@ use anyhow::{Context, bail, ensure};
 use nix::unistd::{Uid, setfsuid};
 use weft_lab::http;
 use weft_lab::netns::Netns;
+use weft_proto::api::Reason;
 use weft_proto::frame::{Frame, Message};
 use weft_proto::id::{NodeId, RequestId};
 use weft_proto::ledger::Op;
@@ -20,7 +21,7 @@ use weft_proto::wire::v1::{
     Echo, Failure, LedgerHead, NodeRecord, Propose, Rumor, Swim, SyncPart, SyncPartReply,
 };
 use weft_tests::cluster::KEY;
-use weft_tests::conditions::wait_condition;
+use weft_tests::conditions::{wait_condition, wait_well};
 use weft_tests::pinger::Pinger;
 use weft_tests::stranger::Stranger;
 use weft_tests::tls_proxy::Middle;
@@ -363,8 +364,7 @@ fn a_flood_of_connections_to_the_local_api() -> Result {
             println!("ADD beside {} open connections of {COUNT}: after {took:?}", open.len());
         })
     })?;
-    ensure!(node.status()?.health == cluster.node(2).status()?.health);
-    Ok(())
+    wait_well(cluster.nodes())
 }
 
 /// The one TCP port that is open to the underlay.
@@ -478,7 +478,7 @@ fn who_has_the_metrics_port_does_not_stop_the_network() -> Result {
     cluster.node_mut(1).restart()?;
     let node = cluster.node(1);
     node.add_pod()?;
-    wait_condition(node, "PortTaken")?;
+    wait_condition(node, &Reason::PortTaken)?;
     drop(thief);
     let metrics = SocketAddr::from(([127, 0, 0, 1], port.port()));
     wait_until("the metrics", PATIENCE, || {
@@ -512,7 +512,7 @@ fn who_took_the_port_while_the_agent_was_away() -> Result {
     })?;
     drop(thief);
     wait_until("the agent to take its port", PATIENCE, || {
-        Ok(node.status()?.conditions.iter().all(|c| c.reason != "ApiPortTaken"))
+        Ok(node.status()?.conditions.iter().all(|c| c.reason != Reason::ApiPortTaken))
     })
     .map(drop)
 }

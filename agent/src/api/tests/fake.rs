@@ -16,12 +16,12 @@ use tokio::task::JoinHandle;
 use weft_proto::api::*;
 use weft_proto::attachment::AttachmentKey;
 
-use crate::api::backend::{Backend, PolicyQuestion};
+use crate::api::backend::Backend;
 use crate::api::{ApiOptions, ApiStats, Limits, Token, serve};
 use futures_util::future::BoxFuture;
 use weft_cluster::leases::BackendError;
 use weft_config::Callers;
-use weft_policy::explain::{End, Explanation, PortName, Reason, Side};
+use weft_policy::explain::{End, Explanation, PortName, Question, Reason, Side};
 
 /// What it does depends on the id: `hang` never answers, `conflict` and its
 /// like fail so, others succeed.
@@ -91,7 +91,7 @@ impl Backend for Fake {
             _ => Health::Broken,
         };
         if self.uninstalled.load(Ordering::Relaxed) {
-            status.conditions[0].reason = "CniInstall".into();
+            status.conditions[0].reason = weft_proto::api::Reason::CniInstall;
             status.conditions[0].health = Health::Broken;
         }
         status
@@ -106,10 +106,7 @@ impl Backend for Fake {
         serde_json::json!({ "values": [] })
     }
 
-    fn explain(
-        &self,
-        question: PolicyQuestion,
-    ) -> BoxFuture<'_, Result<Explanation, BackendError>> {
+    fn explain(&self, question: Question) -> BoxFuture<'_, Result<Explanation, BackendError>> {
         Box::pin(async move {
             // Port 80 is open to all; namespaces do as ids do.
             let port = if let PortName::Number(port) = question.port { port } else { 80 };

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::id::ClusterId;
 
 use crate::takeover::Blocked;
@@ -36,7 +36,7 @@ fn silence(server: &str, why: &str) -> Condition {
     let remedy = remedy(why);
     Condition::new(
         if remedy.is_some() { Health::Degraded } else { Health::Ok },
-        "KubernetesAway",
+        Reason::KubernetesAway,
         format!(
             "the API server {server} does not answer ({why}); pods run and start, nodes that were \
              deleted are not noticed"
@@ -64,7 +64,7 @@ pub(crate) fn denied(kube: &Kube) -> Option<Condition> {
         .collect();
     Some(Condition::new(
         Health::Degraded,
-        "KubernetesDenied",
+        Reason::KubernetesDenied,
         format!("the API server does not let this agent {} ({first}: {why})", asks.join(", ")),
         format!("apply the RBAC rules of deploy/daemonset.yaml; missing: {}", rules.join("; ")),
     ))
@@ -73,7 +73,7 @@ pub(crate) fn denied(kube: &Kube) -> Option<Condition> {
 fn stranger(error: &KubeError) -> Condition {
     let why = error.to_string();
     let hint = remedy(&why).unwrap_or_default().to_owned();
-    Condition::new(Health::Degraded, "KubernetesDenied", why, hint)
+    Condition::new(Health::Degraded, Reason::KubernetesDenied, why, hint)
 }
 
 /// Why the first start waits.
@@ -91,14 +91,14 @@ pub(crate) fn waiting(kube: &Kube, what: &str, error: &KubeError) -> Condition {
             Some(found) => Condition { health: Health::Broken, ..found },
             None => Condition::new(
                 Health::Broken,
-                "KubernetesDenied",
+                Reason::KubernetesDenied,
                 format!("{what}: {error}"),
                 "apply the RBAC rules of deploy/daemonset.yaml",
             ),
         },
         KubeError::Unavailable(why) | KubeError::Unconnected(why) => Condition::new(
             Health::Broken,
-            "KubernetesAway",
+            Reason::KubernetesAway,
             format!("this first start waits for the API server {server} ({what}): {why}"),
             remedy(why)
                 .unwrap_or(
@@ -110,7 +110,7 @@ pub(crate) fn waiting(kube: &Kube, what: &str, error: &KubeError) -> Condition {
         ),
         other => Condition::new(
             Health::Broken,
-            "KubernetesUnusable",
+            Reason::KubernetesUnusable,
             format!("{what}: {other}"),
             "the message says what to correct",
         ),
@@ -132,7 +132,7 @@ pub(crate) fn server_inside(servers: &[SocketAddr], ranges: &[IpNet]) -> Option<
     })?;
     Some(Condition::new(
         Health::Broken,
-        "RangeOverlap",
+        Reason::RangeOverlap,
         format!(
             "the pod network {range} contains the address {server} of the API server, which this \
              node could not reach any more"
@@ -148,9 +148,9 @@ pub(crate) fn range_overlap(error: &anyhow::Error) -> Condition {
     }
     Condition::new(
         Health::Broken,
-        "RangeOverlap",
+        Reason::RangeOverlap,
         format!("{error:#}"),
-        "if that is of flannel, and its pods are to keep running: TAKEOVER=wait says how. If another \
+        "if that is of flannel or Weave Net, and its pods are to keep running: TAKEOVER=wait says how. If another \
          pod network has left it behind (cni0, flannel.1, weave): reboot this node, as its pods must \
          start anew; the start goes on by itself once nothing is in the way",
     )
@@ -181,7 +181,7 @@ pub(crate) fn unmounted(config: &Config, mountinfo: &str) -> Option<Condition> {
     (!found.is_empty()).then(|| {
         Condition::new(
             if cni { Health::Broken } else { Health::Degraded },
-            "HostPathMissing",
+            Reason::HostPathMissing,
             format!(
                 "not mounted from the host: {}; the runtime does not see it, or it is lost with the pod",
                 words.join(", ")
@@ -196,7 +196,7 @@ pub(crate) fn silent(kube: &Kube, record: &Record, port: u16) -> Condition {
     let place = format!("{}/{NAME}", kube.namespace());
     Condition::new(
         Health::Broken,
-        "ClusterSilent",
+        Reason::ClusterSilent,
         format!(
             "ConfigMap {place} says that {} founded a cluster, but no member of it answers (tried: {})",
             record.founder,
@@ -215,7 +215,7 @@ pub(crate) fn twin(founder: &str, theirs: &[IpAddr], own: &[IpAddr]) -> Option<C
     let address = own.iter().find(|address| theirs.contains(address))?;
     Some(Condition::new(
         Health::Broken,
-        "PeerIsSelf",
+        Reason::PeerIsSelf,
         format!(
             "{founder}, which founded the cluster, has the same InternalIP as this node: {address}"
         ),
@@ -227,7 +227,7 @@ pub(crate) fn twin(founder: &str, theirs: &[IpAddr], own: &[IpAddr]) -> Option<C
 pub(crate) fn unrecorded(kube: &Kube, cluster: ClusterId) -> Condition {
     Condition::new(
         Health::Broken,
-        "ClusterUnrecorded",
+        Reason::ClusterUnrecorded,
         format!(
             "ConfigMap {}/{NAME} is not there, but Nodes name cluster {cluster}: waiting for a member to \
              restore the record",
@@ -242,7 +242,7 @@ pub(crate) fn unrecorded(kube: &Kube, cluster: ClusterId) -> Condition {
 pub(crate) fn differs(kube: &Kube, mine: ClusterId, theirs: ClusterId) -> Condition {
     Condition::new(
         Health::Degraded,
-        "ClusterDiffers",
+        Reason::ClusterDiffers,
         format!(
             "this node is a member of cluster {mine}, but ConfigMap {}/{NAME} names {theirs}",
             kube.namespace()
@@ -269,7 +269,7 @@ fn to_stay(mine: ClusterId) -> String {
 pub(crate) fn misled(kube: &Kube, mine: ClusterId) -> Condition {
     Condition::new(
         Health::Degraded,
-        "ClusterDiffers",
+        Reason::ClusterDiffers,
         format!(
             "{} is the API server of another Kubernetes than before, without a record of cluster {mine}: \
              this node stays a member of it",
@@ -292,7 +292,7 @@ pub(crate) fn goal(theirs: Option<ClusterId>) -> String {
 pub(crate) fn moved(mine: ClusterId, theirs: Option<ClusterId>, leases: usize) -> Condition {
     Condition::new(
         Health::Broken,
-        "ClusterDiffers",
+        Reason::ClusterDiffers,
         format!(
             "this node has {} of cluster {mine}, and is to join {}: new pods wait until it has",
             count(leases, "lease"),
@@ -311,7 +311,7 @@ pub(crate) fn moved(mine: ClusterId, theirs: Option<ClusterId>, leases: usize) -
 pub(crate) fn no_node(kube: &Kube) -> Condition {
     Condition::new(
         Health::Degraded,
-        "NodeMissing",
+        Reason::NodeMissing,
         format!("there is no Node `{}`", kube.node_name()),
         "NODE_NAME must be the Node's name (spec.nodeName); if the Node was deleted, restart its kubelet",
     )
@@ -322,7 +322,7 @@ pub(crate) fn foreign_address(addresses: &[IpAddr]) -> Condition {
     let list: Vec<String> = addresses.iter().map(ToString::to_string).collect();
     Condition::new(
         Health::Degraded,
-        "NodeAddress",
+        Reason::NodeAddress,
         format!("no InternalIP of this Node ({}) is an address of this machine", list.join(", ")),
         "correct the kubelet's --node-ip and restart the kubelet (k3s: restart k3s); until then \
          the address of the default route is used",
@@ -342,7 +342,7 @@ pub(crate) fn other_addresses(told: &[IpAddr], found: &[IpAddr], used: &[IpAddr]
 pub(crate) fn stays(name: &str, why: &str) -> Condition {
     Condition::new(
         Health::Degraded,
-        "NodeGone",
+        Reason::NodeGone,
         format!("the Node of {name} is gone, but it keeps its blocks: {why}"),
         format!("if that machine is off for good: `agent rmpeer {name} --force`"),
     )
@@ -353,7 +353,7 @@ pub(crate) fn node_gone(names: &[String]) -> Option<Condition> {
     (!names.is_empty()).then(|| {
         Condition::new(
             Health::Degraded,
-            "NodeGone",
+            Reason::NodeGone,
             format!("the Node of {} is gone, but its agent is alive: it keeps its blocks", names.join(", ")),
             "restart its kubelet to bring the Node back; if the machine is to go, stop its agent: it is then \
              removed by itself",
@@ -371,7 +371,7 @@ mod tests {
         let ranges = ["fd00::/48", "10.32.0.0/12"].map(|net| net.parse().unwrap());
         let servers = ["192.0.2.1:6443", "10.40.0.5:6443"].map(|at| at.parse().unwrap());
         let found = server_inside(&servers, &ranges).unwrap();
-        assert_eq!((found.reason.as_str(), found.health), ("RangeOverlap", Health::Broken));
+        assert_eq!((&found.reason, found.health), (&Reason::RangeOverlap, Health::Broken));
         assert!(found.message.contains("10.32.0.0/12") && found.message.contains("10.40.0.5"));
         assert_eq!(server_inside(&servers[..1], &ranges), None);
     }

@@ -1,7 +1,7 @@
 //! kube-proxy gives whom it does not take for a pod the node's address on the way to a service.
 
 use ipnet::IpNet;
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::ledger::list;
 use weft_proto::names::VETH_PREFIX;
 
@@ -125,7 +125,7 @@ fn condition(faults: &[Fault]) -> Condition {
     };
     Condition::new(
         Health::Degraded,
-        "ClusterCidr",
+        Reason::ClusterCidr,
         format!(
             "kube-proxy {}: pods reach services with their node's address, and network policy refuses \
              them",
@@ -159,7 +159,7 @@ mod tests {
         // Before there is a cluster, the range is what to change.
         let at_first = |pods: &str| strangers_to_be(&nets(pods), &nets("10.32.0.0/12"));
         let found = at_first("10.42.0.0/16").unwrap();
-        assert_eq!((found.reason.as_str(), found.health), ("ClusterCidr", Health::Broken));
+        assert_eq!((&found.reason, found.health), (&Reason::ClusterCidr, Health::Broken));
         assert!(found.hint.starts_with("set IPALLOC_RANGE to 10.42.0.0/16,"), "{}", found.hint);
         assert_eq!((at_first(""), at_first("10.0.0.0/8")), (None, None));
         let (pods, now) = (nets("10.32.0.0/12"), nets("10.32.0.0/16"));
@@ -203,7 +203,7 @@ mod tests {
             (&Hiding::Prefix("cali".to_owned()), "cali…", "(under detectLocal) to weft,"),
         ] {
             let found = told(&[], std::slice::from_ref(hiding)).unwrap();
-            assert_eq!((found.reason.as_str(), found.health), ("ClusterCidr", Health::Degraded));
+            assert_eq!((&found.reason, found.health), (&Reason::ClusterCidr, Health::Degraded));
             assert!(found.message.contains(why), "{}", found.message);
             assert!(found.hint.starts_with("set kube-proxy's "), "{}", found.hint);
             assert!(found.hint.contains(change), "{}", found.hint);

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::ledger::list;
 
 /// The cluster's services are inside the pod network to be.
@@ -61,7 +61,7 @@ fn clash<'a>(services: &'a [IpNet], ranges: &'a [IpNet]) -> Option<(&'a IpNet, &
 fn overlap(message: String) -> Condition {
     Condition::new(
         Health::Broken,
-        "ServiceOverlap",
+        Reason::ServiceOverlap,
         message,
         "choose an IPALLOC_RANGE outside the cluster's service range, the same on every node",
     )
@@ -77,7 +77,7 @@ pub(crate) fn service_family(service: Option<IpAddr>, ranges: &[IpNet]) -> Optio
     let family = if service.is_ipv4() { "IPv4" } else { "IPv6" };
     Some(Condition::new(
         Health::Broken,
-        "ServiceFamily",
+        Reason::ServiceFamily,
         format!(
             "the cluster's services have {family} addresses, as {service}, and the pod network {} has \
              none: pods reach no service, and so no DNS",

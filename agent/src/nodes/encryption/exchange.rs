@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use tokio::sync::{Notify, watch};
@@ -24,10 +24,8 @@ use weft_proto::wire::v1::{Failure, TunnelKey, TunnelKeyAsk, TunnelKeys};
 
 use super::book::{Book, FILE};
 use super::statement;
-use futures_util::future::BoxFuture;
-use weft_host::lock;
-use weft_host::machine;
 use weft_host::rate_limit::write_pause;
+use weft_host::{lock, machine};
 use weft_mesh::Identity;
 use weft_mesh::identity::node_id;
 use weft_mesh::net::{PeerNet, Service};

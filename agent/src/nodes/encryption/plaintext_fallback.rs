@@ -14,8 +14,7 @@ use weft_proto::wire::v1::{Failure, TunnelPause};
 
 use super::fallback::{Fallback, LONGEST};
 use futures_util::future::BoxFuture;
-use weft_host::lock;
-use weft_host::machine;
+use weft_host::{lock, machine};
 use weft_mesh::net::{PeerNet, Service};
 use weft_proto::settings::EncryptionMode;
 

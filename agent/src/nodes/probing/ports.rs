@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::frame::{Frame, Message};
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{Failure, TunnelPort};
@@ -91,7 +91,7 @@ pub(crate) fn condition(peers: &[(String, u16)], own: u16, well: usize) -> Optio
     };
     Some(Condition::new(
         Health::Degraded,
-        "DataPath",
+        Reason::DataPath,
         format!(
             "VXLAN_PORT differs, so no packet gets to other nodes' pods: {names}, this node {own}"
         ),

@@ -77,6 +77,7 @@ pub(crate) struct Voting {
 }
 
 /// Who should vote.
+#[derive(Default)]
 pub(crate) struct ElectorateView {
     pub(crate) gone_since: Mutex<BTreeMap<NodeId, Instant>>,
     pub(crate) leaving: Mutex<Arc<BTreeSet<NodeId>>>,
@@ -164,13 +165,7 @@ impl Core {
                 starting: tokio::sync::Mutex::new(()),
                 silent,
             },
-            electorate: ElectorateView {
-                gone_since: Mutex::new(BTreeMap::new()),
-                leaving: Mutex::default(),
-                stays: Mutex::default(),
-                situation: Mutex::default(),
-                advice: Mutex::default(),
-            },
+            electorate: ElectorateView::default(),
             following: Following {
                 replica,
                 heads,
@@ -258,7 +253,7 @@ impl Core {
     }
 
     /// True if the engine still counts: not if the ledger [has gone on without
-    /// it](Self::is_outrun). Nor if a recovery left it behind: then its leader was
+    /// it](Self::is_superseded). Nor if a recovery left it behind: then its leader was
     /// left behind with it, and may well talk. Nor while it is silent.
     pub(crate) fn is_member(&self, running: &Running) -> bool {
         running.is_member()
@@ -272,7 +267,7 @@ impl Core {
     /// votes now does not know it. It could never win an election.
     pub(crate) fn is_superseded(&self, running: &Running) -> bool {
         let logged = running.metrics().last_log_index.map_or(0, |index| index + 1);
-        let lacks = self.following.replica.head().index > logged || running.is_parted();
+        let lacks = self.following.replica.head().index > logged || running.is_log_diverged();
         lacks && !running.is_led()
     }
 
@@ -282,14 +277,14 @@ impl Core {
         let metrics = running.metrics();
         let applied = position(metrics.last_applied.as_ref());
         let (head, logged) = (self.following.replica.head().index, metrics.last_log_index);
-        let mut parted = false;
+        let mut log_diverged = false;
         if applied < head && logged.is_some_and(|index| head <= index + 1) && !running.is_led() {
             let (from, to) = (Bound::Included(applied), Bound::Excluded(head));
             let log = self.db.run(move |db| db.log_range(from, to)).await;
             // If the store has failed, the status says so.
-            parted = self.following.replica.differs_from(&log.unwrap_or_default()).await;
+            log_diverged = self.following.replica.differs_from(&log.unwrap_or_default()).await;
         }
-        running.set_parted(parted);
+        running.set_log_diverged(log_diverged);
     }
 
     /// True if the node of a seat is alive. Of who was just removed the mesh knows nothing any

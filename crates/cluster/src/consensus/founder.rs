@@ -1,5 +1,6 @@
 //! Founding and joining: the two tasks that make this node part of a cluster.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use super::obstacles::{Obstacle, Round};
 use super::store::Seated;
 use super::sync::UNKNOWN;
 use weft_host::machine;
+use weft_mesh::net::MeshView;
 
 /// Pause between two rounds of questions.
 const ROUND: Duration = Duration::from_millis(400);
@@ -30,6 +32,9 @@ const ASK: Duration = Duration::from_secs(1);
 const STAGGER: Duration = Duration::from_millis(700);
 /// Members asked in one round, founding seats first.
 const ASKED: usize = 64;
+/// The same for a node that founds nothing. A hundred nodes that start at once would else all connect to
+/// each other, and on slow machines none of the handshakes would end in time.
+const ASKED_WITHOUT_SEAT: usize = 16;
 /// Patience for the own `Join`.
 const JOIN: Duration = Duration::from_secs(10);
 /// How long a node that was removed stays away: the first time, the second, and from then on.
@@ -180,27 +185,37 @@ impl Core {
         Ok(())
     }
 
+    /// Who may know of a cluster, or sit in a founding seat. A node without a seat of its own makes no
+    /// connection to ask further: what members know comes to all of them.
+    fn whom_to_ask(&self, view: &MeshView) -> Vec<NodeId> {
+        let (me, plan) = (self.net.me(), &self.founding.plan);
+        let has_seat = |node: &NodeId| {
+            let claims = view.members.get(node).and_then(|member| member.record.raft_id);
+            claims.is_some_and(|seat| plan.seats.contains_key(&seat))
+        };
+        let all = view.members.keys().copied().filter(|node| *node != me && view.is_alive(*node));
+        let (mut nodes, others): (Vec<_>, Vec<_>) = all.partition(has_seat);
+        if plan.mine.is_some() {
+            nodes.extend(others);
+            nodes.truncate(ASKED);
+        } else {
+            let neighbours: BTreeSet<NodeId> = self.net.neighbours().into_iter().collect();
+            nodes.extend(others.into_iter().filter(|node| neighbours.contains(node)));
+            nodes.truncate(ASKED_WITHOUT_SEAT);
+        }
+        nodes
+    }
+
     async fn ask_all(self: &Arc<Self>) -> Result<Vec<Answer>, FrameError> {
         let view = self.net.view();
-        let me = self.net.me();
-        let mut nodes: Vec<(bool, NodeId)> = view
-            .members
-            .iter()
-            .filter(|(node, _)| **node != me && view.is_alive(**node))
-            .map(|(node, m)| {
-                let seat =
-                    m.record.raft_id.is_some_and(|id| self.founding.plan.seats.contains_key(&id));
-                (!seat, *node)
-            })
-            .collect();
-        nodes.sort_unstable();
+        let nodes = self.whom_to_ask(&view);
         let ask = FoundingAsk {
             founding: self.founding.plan.id,
             members: told(&self.founding.plan.members),
         };
         let frame = Frame::new(&ask)?;
         let mut calls = JoinSet::new();
-        for (_, node) in nodes.into_iter().take(ASKED) {
+        for node in nodes {
             let (core, frame, name) = (self.clone(), frame.clone(), view.name_of(node));
             machine::spawn_in(&mut calls, async move {
                 let reply = core.net.call(node, frame, ASK).await.ok()?;

@@ -313,3 +313,11 @@ fn names_that_lead_to_nodes_and_are_not_theirs_are_told() {
     assert!(found.why.ends_with("edge-a is n1, edge-b is n2, edge-c is n3"), "{found:?}");
     assert!(found.hint.unwrap().contains("NODE_NAME"));
 }
+
+/// As one that is in touch with others, but starts when it has taken over the pods of another network.
+#[test]
+fn who_is_there_and_takes_no_part_yet_is_not_called_misnamed() {
+    let list = ["node1", "node2", "node3"];
+    let found = told_to_first(&list, &["node1"], &[("node2", Ok(2)), ("node3", Ok(3))]);
+    assert!(found.why.contains("missing node2, node3"), "{found:?}");
+}

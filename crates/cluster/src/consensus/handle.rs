@@ -23,8 +23,7 @@ use super::replica::Replica;
 use super::service::ConsensusService;
 use super::voters::{Claim, Stay, believed};
 use super::{driver, founder, sync};
-use weft_host::lock;
-use weft_host::machine;
+use weft_host::{lock, machine};
 use weft_mesh::net::{Liveness, PeerNet, Service};
 
 /// Starts consensus.

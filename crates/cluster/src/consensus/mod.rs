@@ -16,8 +16,6 @@ mod elections;
 mod error;
 mod founder;
 mod founding;
-#[doc(hidden)]
-pub mod fuzzing;
 mod handle;
 #[doc(hidden)]
 pub mod inspect;
@@ -35,14 +33,14 @@ mod store;
 mod sync;
 #[cfg(test)]
 pub(crate) mod tests;
-mod types;
+#[doc(hidden)]
+pub mod types;
 mod voters;
 
 pub use self::core::ConsensusConfig;
 pub use error::{ConsensusError, ProposeError, StoreError};
 pub use founding::Founding;
 pub use handle::{Consensus, ConsensusHandle};
-pub use recover::JUMP;
-pub use recover::RecoverError;
+pub use recover::{JUMP, RecoverError};
 pub use service::KINDS;
 pub use voters::Stay;

@@ -81,8 +81,13 @@ impl Round<'_> {
     /// Founders that are not heard as such, though somebody answers where the list leads to: the
     /// node there knows itself by another name or address.
     pub(super) fn misnamed(&self, missing: &[&str]) -> Option<Obstacle> {
+        // Who does not answer may still wait beside another network.
+        let answers =
+            |node: NodeId| node == self.me || self.answers.iter().any(|answer| answer.node == node);
         let known = |founder: &&str| match self.peer(founder) {
-            Some(Ok(node)) if self.settled => Some(((*founder).to_owned(), self.name_of(*node))),
+            Some(Ok(node)) if self.settled && answers(*node) => {
+                Some(((*founder).to_owned(), self.name_of(*node)))
+            }
             _ => None,
         };
         let found: Vec<(String, &str)> = missing.iter().filter_map(known).collect();

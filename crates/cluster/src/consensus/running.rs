@@ -31,7 +31,7 @@ pub(crate) struct Running {
     /// Last entry of the log it was started with.
     inherited: Option<u64>,
     /// Its log has other entries than the ledger: see [`super::core::Core::compare_log`].
-    parted: AtomicBool,
+    log_diverged: AtomicBool,
     writes: Arc<WriteTimes>,
 }
 
@@ -44,17 +44,17 @@ impl Running {
         writes: Arc<WriteTimes>,
     ) -> Self {
         let heard = Mutex::new(Instant::now());
-        Self { seated, engine, heard, inherited, parted: AtomicBool::new(false), writes }
+        Self { seated, engine, heard, inherited, log_diverged: AtomicBool::new(false), writes }
     }
 
     /// See [`super::core::Core::compare_log`].
-    pub(super) fn is_parted(&self) -> bool {
-        self.parted.load(Ordering::Relaxed)
+    pub(super) fn is_log_diverged(&self) -> bool {
+        self.log_diverged.load(Ordering::Relaxed)
     }
 
     /// Notes it.
-    pub(super) fn set_parted(&self, parted: bool) {
-        self.parted.store(parted, Ordering::Relaxed);
+    pub(super) fn set_log_diverged(&self, log_diverged: bool) {
+        self.log_diverged.store(log_diverged, Ordering::Relaxed);
     }
 
     /// A majority has answered this leader within `usual`, or what slow disks add to that.

@@ -10,7 +10,7 @@ use weft_host::machine::{Random, rng, spawn};
 
 /// See the module.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct HostRuntime;
+pub struct HostRuntime;
 
 type T = TokioRuntime;
 

@@ -26,11 +26,11 @@ impl fmt::Display for Seat {
 
 /// What applying an entry gave; `None` for entries that carry no command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Applied(pub Option<Outcome>);
+pub struct Applied(pub Option<Outcome>);
 
 /// The command as it goes into the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Proposal(pub Command);
+pub struct Proposal(pub Command);
 
 impl fmt::Display for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -41,7 +41,7 @@ impl fmt::Display for Proposal {
 
 openraft::declare_raft_types!(
     /// How weft instantiates openraft.
-    pub(crate) TypeConfig:
+    pub TypeConfig:
         D = Proposal,
         R = Applied,
         NodeId = RaftId,
@@ -53,22 +53,22 @@ openraft::declare_raft_types!(
 /// A running consensus engine.
 pub(crate) type Engine = openraft::Raft<TypeConfig>;
 /// An entry of the log.
-pub(crate) type Entry = openraft::Entry<TypeConfig>;
+pub type Entry = openraft::Entry<TypeConfig>;
 /// Identity of an entry.
-pub(crate) type LogId = openraft::LogId<RaftId>;
+pub type LogId = openraft::LogId<RaftId>;
 /// A vote of this node.
-pub(crate) type Vote = openraft::Vote<RaftId>;
+pub type Vote = openraft::Vote<RaftId>;
 /// Membership as stored.
-pub(crate) type StoredMembership = openraft::StoredMembership<RaftId, Seat>;
+pub type StoredMembership = openraft::StoredMembership<RaftId, Seat>;
 /// What describes a snapshot.
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<RaftId, Seat>;
+pub type SnapshotMeta = openraft::SnapshotMeta<RaftId, Seat>;
 /// Storage failure in openraft's words.
 pub(crate) type StorageError = openraft::StorageError<RaftId>;
 /// What the engine tells of itself.
 pub(crate) type Metrics = openraft::RaftMetrics<RaftId, Seat>;
 
 /// Position in the ledger of a log entry: the number of entries up to and with it.
-pub(crate) fn position(id: Option<&LogId>) -> u64 {
+pub fn position(id: Option<&LogId>) -> u64 {
     id.map_or(0, |id| id.index + 1)
 }
 
@@ -80,12 +80,12 @@ fn codec() -> impl Options {
 }
 
 /// Encodes a value for the log or for a consensus message.
-pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, bincode::Error> {
+pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, bincode::Error> {
     codec().serialize(value)
 }
 
 /// Decodes what [`encode`] made.
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, bincode::Error> {
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, bincode::Error> {
     codec().deserialize(bytes)
 }
 

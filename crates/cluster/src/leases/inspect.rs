@@ -1,5 +1,7 @@
 //! What a simulation looks at.
 
+use weft_proto::Family;
+
 use super::{IpamService, now_ms};
 
 /// Where all usable addresses of a node are.
@@ -21,8 +23,8 @@ impl IpamService {
         let state = self.lock();
         let held: usize = state.table.iter().map(|(_, addresses)| addresses.len()).sum();
         Sum {
-            owned: state.table.owned(false),
-            free: state.table.free(false),
+            owned: state.table.owned(Family::V4),
+            free: state.table.free(Family::V4),
             leased: (held - state.table.foreign().len()) as u64,
             withheld: state.table.withheld().count(),
             followed: state.followed,
@@ -31,6 +33,6 @@ impl IpamService {
 
     /// Addresses that were never used or have rested for the cool-down.
     pub fn ready(&self) -> u64 {
-        self.lock().table.ready(false, now_ms())
+        self.lock().table.ready(Family::V4, now_ms())
     }
 }

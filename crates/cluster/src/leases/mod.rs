@@ -25,6 +25,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use weft_ipam::leases::LeaseTable;
 use weft_ipam::ledger::Ledger;
+use weft_proto::Family;
 use weft_proto::api::LeaseInfo;
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::id::{NodeId, RequestId};
@@ -224,10 +225,10 @@ impl State {
 
     /// What kept requests waiting is over for families with free addresses.
     fn clear_verdicts(&mut self) {
-        for (ipv6, family) in [false, true].into_iter().zip(&mut self.families) {
-            if self.table.free(ipv6) > 0 {
-                family.verdict = None;
-                family.blocked = None;
+        for (family, queue) in Family::ALL.into_iter().zip(&mut self.families) {
+            if self.table.free(family) > 0 {
+                queue.verdict = None;
+                queue.blocked = None;
             }
         }
     }
@@ -527,11 +528,11 @@ impl IpamService {
     }
 
     /// For status and readiness.
-    pub fn stand(&self) -> LeaseStats {
+    pub fn stats(&self) -> LeaseStats {
         let state = self.lock();
-        let families = [false, true].into_iter().zip(&state.families);
-        let mut used_up = families.filter(|(ipv6, _)| state.table.free(*ipv6) == 0);
-        let exhausted = used_up.find_map(|(_, family)| match &family.verdict {
+        let families = Family::ALL.into_iter().zip(&state.families);
+        let mut used_up = families.filter(|(family, _)| state.table.free(*family) == 0);
+        let exhausted = used_up.find_map(|(_, queue)| match &queue.verdict {
             Some(Verdict { error: BackendError::Exhausted(why), at, .. })
                 if at.elapsed() < VERDICT_LASTS =>
             {
@@ -541,10 +542,10 @@ impl IpamService {
         });
         LeaseStats {
             leases: state.leases.len(),
-            owned4: state.table.owned(false),
-            owned6: state.table.owned(true),
-            free4: state.table.free(false),
-            free6: state.table.free(true),
+            owned4: state.table.owned(Family::V4),
+            owned6: state.table.owned(Family::V6),
+            free4: state.table.free(Family::V4),
+            free6: state.table.free(Family::V6),
             waiting: state
                 .families
                 .iter()

@@ -13,8 +13,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use weft_proto::id::NodeId;
 
-use weft_host::files;
-use weft_host::lock;
+use weft_host::{files, lock};
 
 /// One promise.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use weft_ipam::leases::{AllocError, ClaimError};
 use weft_proto::api::{GcRequest, LeaseInfo};
 use weft_proto::attachment::AttachmentKey;
-use weft_proto::names;
+use weft_proto::{Family, names};
 
 use super::{ASKING, Gate, IpamService, LeaseFacts, State, Waiting, http_key, now_ms, ports};
 use crate::leases::BackendError;
@@ -53,17 +53,17 @@ fn asking() -> BackendError {
 /// A request on the list of those that wait. However it ends, it is taken off the list.
 struct Waiter<'a> {
     service: &'a IpamService,
-    family: usize,
+    family: Family,
     number: u64,
 }
 
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         let mut state = self.service.lock();
-        let family = &mut state.families[self.family];
-        family.waiting.remove(&self.number);
-        if family.waiting.is_empty() {
-            family.blocked = None;
+        let queue = &mut state.families[self.family as usize];
+        queue.waiting.remove(&self.number);
+        if queue.waiting.is_empty() {
+            queue.blocked = None;
         }
     }
 }
@@ -108,30 +108,30 @@ impl IpamService {
     pub async fn allocate(
         &self,
         key: &AttachmentKey,
-        ipv6: bool,
+        family: Family,
         within: Option<IpNet>,
         facts: &LeaseFacts,
         patience: Duration,
     ) -> Result<(IpAddr, bool), BackendError> {
-        self.allocate_for(Who::Key(key), ipv6, within, facts, patience).await
+        self.allocate_for(Who::Key(key), family, within, facts, patience).await
     }
 
     /// An address for nobody in particular; a new one with every call.
     pub async fn allocate_anyone(
         &self,
-        ipv6: bool,
+        family: Family,
         within: Option<IpNet>,
         patience: Duration,
     ) -> Result<IpAddr, BackendError> {
         let facts = LeaseFacts::default();
-        let answer = self.allocate_for(Who::Anyone, ipv6, within, &facts, patience).await;
+        let answer = self.allocate_for(Who::Anyone, family, within, &facts, patience).await;
         answer.map(|(address, _)| address)
     }
 
     async fn allocate_for(
         &self,
         who: Who<'_>,
-        ipv6: bool,
+        family: Family,
         within: Option<IpNet>,
         facts: &LeaseFacts,
         patience: Duration,
@@ -142,19 +142,19 @@ impl IpamService {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            if let Some(answer) = self.try_allocate(who, ipv6, within, facts) {
+            if let Some(answer) = self.try_allocate(who, family, within, facts) {
                 return answer;
             }
-            let start = waiter.get_or_insert_with(|| self.wait(who, ipv6)).1;
-            if let Some(error) = self.verdict_after(ipv6, start) {
+            let start = waiter.get_or_insert_with(|| self.wait(who, family)).1;
+            if let Some(error) = self.verdict_after(family, start) {
                 return Err(error);
             }
-            self.need[usize::from(ipv6)].notify_one();
+            self.need[family as usize].notify_one();
             if tokio::time::timeout_at(deadline, changed).await.is_err() {
                 if self.gate() == Gate::Asking {
                     return Err(asking());
                 }
-                let blocked = self.lock().families[usize::from(ipv6)].blocked.clone();
+                let blocked = self.lock().families[family as usize].blocked.clone();
                 let why = blocked.unwrap_or_else(|| match within {
                     Some(subnet) => format!("none is free in {subnet} on this node"),
                     None => "no block has arrived from the ledger yet; see `agent status`".into(),
@@ -165,20 +165,20 @@ impl IpamService {
         }
     }
 
-    fn wait(&self, who: Who<'_>, ipv6: bool) -> (Waiter<'_>, u64) {
+    fn wait(&self, who: Who<'_>, family: Family) -> (Waiter<'_>, u64) {
         let mut state = self.lock();
         state.next_waiter += 1;
         let number = state.next_waiter;
-        let family = &mut state.families[usize::from(ipv6)];
-        let since = family.rounds;
-        family.waiting.insert(number, Waiting { since, who: who.label() });
-        (Waiter { service: self, family: usize::from(ipv6), number }, since)
+        let queue = &mut state.families[family as usize];
+        let since = queue.rounds;
+        queue.waiting.insert(number, Waiting { since, who: who.label() });
+        (Waiter { service: self, family, number }, since)
     }
 
     /// A verdict of a round of asking that began after the request did.
-    fn verdict_after(&self, ipv6: bool, start: u64) -> Option<BackendError> {
+    fn verdict_after(&self, family: Family, start: u64) -> Option<BackendError> {
         let state = self.lock();
-        let verdict = state.families[usize::from(ipv6)].verdict.as_ref()?;
+        let verdict = state.families[family as usize].verdict.as_ref()?;
         (verdict.round > start).then(|| verdict.error.clone())
     }
 
@@ -186,7 +186,7 @@ impl IpamService {
     fn try_allocate(
         &self,
         who: Who<'_>,
-        ipv6: bool,
+        family: Family,
         within: Option<IpNet>,
         facts: &LeaseFacts,
     ) -> Option<Result<(IpAddr, bool), BackendError>> {
@@ -206,7 +206,7 @@ impl IpamService {
         };
         let before = state.table.addresses(asking).to_vec();
         let wanted = |address: &IpAddr| {
-            address.is_ipv6() == ipv6 && within.is_none_or(|net| net.contains(address))
+            Family::of(*address) == family && within.is_none_or(|net| net.contains(address))
         };
         let known = before.iter().any(wanted);
         match &state.gate {
@@ -219,7 +219,7 @@ impl IpamService {
         if !known {
             self.take_own(&mut state);
         }
-        let address = match state.table.allocate(asking, ipv6, within, now_ms()) {
+        let address = match state.table.allocate(asking, family, within, now_ms()) {
             Ok(address) => address,
             Err(AllocError::Full) => return None,
             Err(e) => return Some(Err(BackendError::Bad(e.to_string()))),
@@ -242,8 +242,8 @@ impl IpamService {
         let answer = self.record(&mut state, &named, &facts).map(|()| (address, false));
         if answer.is_err() {
             state.table.release_one(&named, address, now_ms());
-        } else if state.table.free(ipv6) < 32 {
-            self.need[usize::from(ipv6)].notify_one();
+        } else if state.table.free(family) < 32 {
+            self.need[family as usize].notify_one();
         }
         Some(answer)
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use rand::seq::SliceRandom;
 use tokio::time::Instant;
+use weft_proto::Family;
 use weft_proto::frame::Frame;
 use weft_proto::id::{NodeId, RequestId};
 use weft_proto::ledger::{Op, Outcome, Refusal};
@@ -69,18 +70,18 @@ impl Supplier {
 
     /// Runs for as long as the agent. Families do not wait for each other.
     pub async fn run(self) {
-        tokio::join!(self.supply(false), self.supply(true));
+        tokio::join!(self.supply(Family::V4), self.supply(Family::V6));
     }
 
-    async fn supply(&self, ipv6: bool) {
+    async fn supply(&self, family: Family) {
         let mut pending = None;
         let mut ahead_after = Instant::now();
         let mut pause = AHEAD_PAUSE;
         loop {
-            match self.order(ipv6) {
-                Order::Now => self.fetch(ipv6, &mut pending).await,
+            match self.order(family) {
+                Order::Now => self.fetch(family, &mut pending).await,
                 Order::Ahead if Instant::now() >= ahead_after => {
-                    match self.acquire(ipv6, &mut pending).await {
+                    match self.acquire(family, &mut pending).await {
                         Ok(true) => pause = AHEAD_PAUSE,
                         failed => {
                             tracing::debug!(?failed, "no spare block");
@@ -90,29 +91,31 @@ impl Supplier {
                     }
                 }
                 Order::Ahead | Order::Nothing => {
-                    let need = self.service.need[usize::from(ipv6)].notified();
+                    let need = self.service.need[family as usize].notified();
                     let _ = tokio::time::timeout(LOOK, need).await;
                 }
             }
         }
     }
 
-    fn order(&self, ipv6: bool) -> Order {
+    fn order(&self, family: Family) -> Order {
         let ledger = self.registry.ledger();
         if self.service.is_leaving() || ledger.member(self.net.me()).is_none() {
             // Not (yet) a member: say so to whoever waits, and wait with them.
             self.block(
-                ipv6,
+                family,
                 "this node is not a member of the cluster yet; `agent status` says why",
             );
             return Order::Nothing;
         }
         if self.service.gate() != Gate::Open {
-            self.block(ipv6, ASKING);
+            self.block(family, ASKING);
             return Order::Nothing;
         }
-        let family = |r: &&ipnet::IpNet| matches!(r, ipnet::IpNet::V6(_)) == ipv6;
-        let Some(range) = ledger.ranges().iter().find(family) else { return Order::Nothing };
+        let mut ranges = ledger.ranges().iter();
+        let Some(range) = ranges.find(|range| Family::of_net(range) == family) else {
+            return Order::Nothing;
+        };
         // Right after a start the lease table may not know yet what is owned already.
         if self.service.followed() < ledger.head().index {
             self.service.follow(&ledger);
@@ -120,18 +123,18 @@ impl Supplier {
         let host_bits = range.max_prefix_len() - weft_ipam::block_len(range);
         let (waiting, free) = {
             let state = self.service.lock();
-            (state.families[usize::from(ipv6)].unanswered(), state.table.free(ipv6))
+            (state.families[family as usize].unanswered(), state.table.free(family))
         };
         let block = 1u64.checked_shl(u32::from(host_bits)).unwrap_or(u64::MAX);
         // Looked for only when it matters: that may walk through all blocks there are.
-        order(Stock { waiting, free, block }, || ledger.has_some_for(self.net.me(), ipv6))
+        order(Stock { waiting, free, block }, || ledger.has_some_for(self.net.me(), family))
     }
 
-    fn block(&self, ipv6: bool, why: &str) {
+    fn block(&self, family: Family, why: &str) {
         let mut state = self.service.lock();
-        let family = &mut state.families[usize::from(ipv6)];
-        if !family.waiting.is_empty() {
-            family.blocked = Some(why.to_owned());
+        let queue = &mut state.families[family as usize];
+        if !queue.waiting.is_empty() {
+            queue.blocked = Some(why.to_owned());
         }
     }
 
@@ -140,9 +143,13 @@ impl Supplier {
     /// A request without an answer may have been granted, or may be yet: it is
     /// asked again as the same request, lest a long loss of quorum end with a
     /// block for every try. What an old request was refused says nothing of now.
-    async fn acquire(&self, ipv6: bool, pending: &mut Option<RequestId>) -> Result<bool, String> {
+    async fn acquire(
+        &self,
+        family: Family,
+        pending: &mut Option<RequestId>,
+    ) -> Result<bool, String> {
         loop {
-            let op = Op::Acquire { node: self.net.me(), ipv6, count: 1 };
+            let op = Op::Acquire { node: self.net.me(), ipv6: family.is_ipv6(), count: 1 };
             let old = pending.is_some();
             let request = *pending.get_or_insert_with(|| self.registry.next_request());
             let (_, outcome) = self.registry.propose(request, op, PROPOSE_PATIENCE).await?;
@@ -164,37 +171,37 @@ impl Supplier {
     }
 
     /// Somebody waits: the ledger first, then the others.
-    async fn fetch(&self, ipv6: bool, pending: &mut Option<RequestId>) {
+    async fn fetch(&self, family: Family, pending: &mut Option<RequestId>) {
         let round = {
             let mut state = self.service.lock();
-            let family = &mut state.families[usize::from(ipv6)];
-            family.rounds += 1;
-            family.rounds
+            let queue = &mut state.families[family as usize];
+            queue.rounds += 1;
+            queue.rounds
         };
-        let verdict = match self.acquire(ipv6, pending).await {
+        let verdict = match self.acquire(family, pending).await {
             Ok(true) => return,
-            Ok(false) => match self.ask_until_sure(ipv6, pending).await {
+            Ok(false) => match self.ask_until_sure(family, pending).await {
                 Ok(()) => return,
                 Err(why) => BackendError::Exhausted(why),
             },
             Err(why) => {
                 // Could not be committed: keep trying while somebody waits.
-                self.block(ipv6, &why);
+                self.block(family, &why);
                 tokio::time::sleep(RETRY_PAUSE).await;
                 return;
             }
         };
         {
             let mut state = self.service.lock();
-            if state.table.free(ipv6) > 0 {
+            if state.table.free(family) > 0 {
                 return;
             }
-            let family = &mut state.families[usize::from(ipv6)];
+            let queue = &mut state.families[family as usize];
             // One pod that waits gets several verdicts a second.
-            if family.told.take(TELL_AGAIN, 1, Instant::now().into_std()).is_ok() {
+            if queue.told.take(TELL_AGAIN, 1, Instant::now().into_std()).is_ok() {
                 tracing::warn!("{verdict}");
             }
-            family.verdict = Some(Verdict { round, at: Instant::now(), error: verdict });
+            queue.verdict = Some(Verdict { round, at: Instant::now(), error: verdict });
         }
         self.service.changed.notify_waiters();
     }
@@ -206,14 +213,14 @@ impl Supplier {
     /// from a round in which the ledger changed or somebody was waiting.
     async fn ask_until_sure(
         &self,
-        ipv6: bool,
+        family: Family,
         pending: &mut Option<RequestId>,
     ) -> Result<(), String> {
         let deadline = Instant::now() + ROUND_PATIENCE;
         let mut pause = ASK_PAUSE;
         for _ in 1..ASK_AGAIN {
             let before = self.registry.ledger().head().index;
-            match self.ask_around(ipv6, deadline).await {
+            match self.ask_around(family, deadline).await {
                 Ok(()) => return Ok(()),
                 Err((why, waiting)) => {
                     let moved = self.registry.ledger().head().index != before;
@@ -222,7 +229,7 @@ impl Supplier {
                     }
                 }
             }
-            if self.service.lock().table.free(ipv6) > 0 {
+            if self.service.lock().table.free(family) > 0 {
                 return Ok(());
             }
             if Instant::now() + pause >= deadline {
@@ -232,20 +239,20 @@ impl Supplier {
             pause *= 2;
         }
         // Blocks may have come back to the ledger meanwhile.
-        if self.acquire(ipv6, pending).await == Ok(true) {
+        if self.acquire(family, pending).await == Ok(true) {
             return Ok(());
         }
-        self.ask_around(ipv6, deadline).await.map_err(|(why, _)| why)
+        self.ask_around(family, deadline).await.map_err(|(why, _)| why)
     }
 
     /// Asks other nodes for some of theirs. If there is none: why, and whether pods wait elsewhere.
-    async fn ask_around(&self, ipv6: bool, deadline: Instant) -> Result<(), (String, bool)> {
+    async fn ask_around(&self, family: Family, deadline: Instant) -> Result<(), (String, bool)> {
         let view = self.net.view();
         let me = self.net.me();
         let ledger = self.registry.ledger();
         let owners = ledger
             .blocks()
-            .filter(|b| matches!(b.prefix, ipnet::IpNet::V6(_)) == ipv6 && b.owner != me)
+            .filter(|b| Family::of_net(&b.prefix) == family && b.owner != me)
             .map(|b| b.owner)
             .collect::<BTreeSet<_>>();
         let silent = {
@@ -259,7 +266,10 @@ impl Supplier {
             .filter(|n| view.is_alive(**n))
             .filter_map(|n| {
                 let record = &view.members.get(n)?.record;
-                let free = if ipv6 { record.free6 } else { record.free4 };
+                let free = match family {
+                    Family::V4 => record.free4,
+                    Family::V6 => record.free6,
+                };
                 Some(Donor { node: *n, free, silent: silent.contains(n) })
             })
             .collect();
@@ -273,7 +283,7 @@ impl Supplier {
                 answers.push("the others were not asked for want of time".to_owned());
                 break;
             }
-            match self.ask(donor.node, ipv6).await {
+            match self.ask(donor.node, family).await {
                 Ok(prefix) => {
                     tracing::info!(%prefix, from = %view.name_of(donor.node), "addresses handed over");
                     self.service.follow(&self.registry.ledger());
@@ -283,11 +293,12 @@ impl Supplier {
             }
         }
         let waiting = answers.iter().any(|why| why.contains(WAITING_HERE));
-        Err((self.nothing_left(ipv6, &view, &owners, &answers), waiting))
+        Err((self.nothing_left(family, &view, &owners, &answers), waiting))
     }
 
-    async fn ask(&self, node: NodeId, ipv6: bool) -> Result<ipnet::IpNet, String> {
-        let request = Frame::new(&v1::Donate { ipv6, address: None }).map_err(|e| e.to_string())?;
+    async fn ask(&self, node: NodeId, family: Family) -> Result<ipnet::IpNet, String> {
+        let request = Frame::new(&v1::Donate { ipv6: family.is_ipv6(), address: None })
+            .map_err(|e| e.to_string())?;
         let answer = self.net.call(node, request, DONATE_PATIENCE).await;
         if answer.is_err() {
             lock(&self.silent).insert(node);
@@ -306,7 +317,7 @@ impl Supplier {
 
     fn nothing_left(
         &self,
-        ipv6: bool,
+        family: Family,
         view: &MeshView,
         owners: &BTreeSet<NodeId>,
         answers: &[String],
@@ -315,7 +326,7 @@ impl Supplier {
         let ranges: Vec<String> = ledger
             .ranges()
             .iter()
-            .filter(|r| matches!(r, ipnet::IpNet::V6(_)) == ipv6)
+            .filter(|r| Family::of_net(r) == family)
             .map(ToString::to_string)
             .collect();
         let mut text = format!("no address is left in {}: every block is owned", ranges.join(","));
@@ -331,7 +342,7 @@ impl Supplier {
                 first_of(dead.iter(), NAMED)
             ));
         }
-        let resting = ledger.quarantined(ipv6);
+        let resting = ledger.quarantined(family);
         if resting > 0 {
             text.push_str(&format!("; {resting} addresses of removed nodes rest in quarantine"));
         }

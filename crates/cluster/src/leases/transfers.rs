@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use tokio::time::Instant;
+use weft_proto::Family;
 use weft_proto::frame::Frame;
 use weft_proto::id::{NodeId, RequestId};
 use weft_proto::ledger::{Op, Outcome};
@@ -112,8 +113,8 @@ impl Donations {
 
     /// Gives an idle fragment of each family back to the ledger, if there is one to spare.
     pub async fn give_back(&self) {
-        for ipv6 in [false, true] {
-            let Some((promise, turn)) = self.spare(ipv6) else { continue };
+        for family in Family::ALL {
+            let Some((promise, turn)) = self.spare(family) else { continue };
             if let Ok(DonateReply::Given { prefix, .. }) = self.see_through(promise, turn).await {
                 tracing::info!(%prefix, "idle fragment given back");
             }
@@ -121,7 +122,7 @@ impl Donations {
     }
 
     /// Withholds a fragment that can go back to the ledger.
-    fn spare(&self, ipv6: bool) -> Option<(Promise, Turn)> {
+    fn spare(&self, family: Family) -> Option<(Promise, Turn)> {
         // Without a majority, or room on the disk, one after the other would be withheld.
         if !self.promises.open_promises().is_empty() || !lock(&self.desk).void.is_empty() {
             return None;
@@ -130,7 +131,7 @@ impl Donations {
         if state.gate != Gate::Open || state.leaving != Leaving::No {
             return None;
         }
-        let prefix = state.table.surplus(ipv6, now_ms())?;
+        let prefix = state.table.surplus(family, now_ms())?;
         let turn = self.turn(prefix)?;
         state.table.withhold(prefix).ok()?;
         Some((Promise { prefix, to: self.service.me }, turn))
@@ -165,11 +166,12 @@ impl Donations {
                 return Err("another machine may run as this node, and use them".into());
             }
             // What has just come may be more than is waited for here.
-            let waiting = state.families[usize::from(request.ipv6)].unanswered();
-            if waiting > 0 && state.table.free(request.ipv6) <= waiting as u64 {
+            let family = Family::from_flag(request.ipv6);
+            let waiting = state.families[family as usize].unanswered();
+            if waiting > 0 && state.table.free(family) <= waiting as u64 {
                 return Ok(DonateReply::Nothing { why: WAITING_HERE.into() });
             }
-            let Some(prefix) = state.table.donation(request.ipv6, request.address) else {
+            let Some(prefix) = state.table.donation(family, request.address) else {
                 return Ok(DonateReply::Nothing { why: "none free".into() });
             };
             let turn = self.turn(prefix).ok_or("it is just changing hands: try again")?;

@@ -13,6 +13,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
+use weft_proto::Family;
 
 use crate::intent::Intent;
 use weft_netlink::codec::{Writer, attr, be32, ip};
@@ -61,10 +62,10 @@ impl Network {
         netfilter.dump(GET, ask, |_, payload| {
             let Some(body) = payload.get(4..) else { return };
             if let Some(seen) = Seen::of(body).filter(|seen| self.lacks(*seen, &own)) {
-                stale.extend(name(body).map(|name| (seen.from.is_ipv6(), name)));
+                stale.extend(name(body).map(|name| (Family::of(seen.from), name)));
             }
         })?;
-        Ok(end(&mut netfilter, stale.iter().map(|(ipv6, name)| (*ipv6, name)))?.0)
+        Ok(end(&mut netfilter, stale.iter().map(|(family, name)| (*family, name)))?.0)
     }
 
     /// The rules would translate its source: they masquerade what goes from the pod network to the

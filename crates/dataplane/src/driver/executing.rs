@@ -8,7 +8,7 @@ use super::{Driver, RETRY};
 use crate::apply::{Indexes, OpError, apply};
 use crate::model::Op;
 use crate::plan::Plan;
-use crate::{refusal, tunnels};
+use crate::{refusal, takeover, tunnels};
 
 impl Driver {
     /// Carries a plan out; tells what that has changed.
@@ -30,6 +30,9 @@ impl Driver {
             .iter()
             .map(|(name, link)| (name.clone(), link.index))
             .collect();
+        if self.config.before.is_some() {
+            takeover::before_routes_change(&mut self.sockets.nft, &plan.ops);
+        }
         let observed = &mut self.seen.observed;
         let mut done = Vec::new();
         let failures = apply(&mut self.sockets.kernel, &mut indexes, &plan.ops, |op, changed| {

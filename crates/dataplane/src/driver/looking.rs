@@ -14,8 +14,7 @@ use super::super::model::{Link, Op};
 use super::super::{observe, takeover};
 use super::{Driver, Sockets, rules_failed};
 use crate::firewall::transaction;
-use crate::foreign::{conntrack_usage, iptables_legacy, policy_routing};
-use crate::foreign::{forward_chains, tables};
+use crate::foreign::{conntrack_usage, forward_chains, iptables_legacy, policy_routing, tables};
 use crate::repair_conflicts::repair;
 use weft_host::machine::now_ms;
 use weft_host::text::moment;
@@ -54,14 +53,14 @@ impl Driver {
         self.schedule_reap();
         if let Ok(Some(what)) = &repaired {
             self.note_repair(1, what);
-            self.findings.fights.note(Instant::now(), [((*what).to_owned(), 0)]);
+            self.findings.conflicts.note(Instant::now(), [((*what).to_owned(), 0)]);
         }
         let mended: Vec<&Op> = done.iter().filter(|op| !op.is_last_touch()).collect();
         if let Some(last) = mended.last() {
             self.note_repair(mended.len(), &last.to_string());
             let links = &self.seen.observed.links;
             let repairs = mended.iter().filter_map(|op| repair(op, links, churn));
-            self.findings.fights.note(Instant::now(), repairs);
+            self.findings.conflicts.note(Instant::now(), repairs);
         }
         let quiet = plan.ops.iter().all(Op::is_last_touch) && matches!(repaired, Ok(None));
         self.schedule.busy = if quiet { 0 } else { self.schedule.busy + 1 };
@@ -71,7 +70,7 @@ impl Driver {
         self.findings
             .conditions
             .insert("tracked", conntrack_usage::condition().into_iter().collect());
-        let fight = self.findings.fights.condition(Instant::now());
+        let fight = self.findings.conflicts.condition(Instant::now());
         self.findings.conditions.insert("fight", fight.into_iter().collect());
         self.report(quiet);
         repaired.map(|_| true)
@@ -94,7 +93,7 @@ impl Driver {
         self.findings.conditions.insert("policy routing", found.conditions);
         for what in found.repaired {
             self.note_repair(1, &what);
-            self.findings.fights.note(Instant::now(), [(what, 0)]);
+            self.findings.conflicts.note(Instant::now(), [(what, 0)]);
         }
     }
 
@@ -104,11 +103,13 @@ impl Driver {
         let origin = |link: &Link| link.alias.as_ref().is_some_and(|alias| alias.origin.is_some());
         let mut devices: BTreeSet<&str> =
             links.filter(|(_, link)| origin(link)).map(|(name, _)| name.as_str()).collect();
-        if devices.is_empty() {
+        let before = self.config.before.as_ref();
+        // On a bridge of all nodes, pods elsewhere ask for those here.
+        if devices.is_empty() && !before.is_some_and(takeover::Predecessor::is_common) {
             return;
         }
         // As long as it is there, it may have pods that the next sweep adopts.
-        let bridge = self.config.before.as_ref().map(|before| before.bridge.as_str());
+        let bridge = before.map(|before| before.bridge.as_str());
         devices.extend(bridge.filter(|name| self.seen.observed.links.contains_key(*name)));
         match takeover::keep(&mut self.sockets.nft, &devices) {
             Ok(true) => self.note_repair(1, "frames for the MACs of another network"),
@@ -140,8 +141,8 @@ impl Driver {
         }
         // What an earlier network has left is there from the start, and then goes.
         let thorough = self.findings.conditions.get("others").is_none_or(|found| !found.is_empty());
-        let judged = self.config.enforces_policy;
-        match tables::conditions(&mut self.sockets.nft, ranges, judged, thorough) {
+        let chains = tables::chains(self.config.enforces_policy, self.config.before.is_some());
+        match tables::conditions(&mut self.sockets.nft, ranges, &chains, thorough) {
             Ok(found) => drop(self.findings.conditions.insert("others", found)),
             Err(error) => tracing::debug!(%error, "another network's rules not read"),
         }
@@ -165,7 +166,7 @@ impl Driver {
         forward_chains::apply(&mut self.sockets.nft, &edits)?;
         let what = "accepts in iptables' FORWARD chain";
         self.note_repair(edits.len(), what);
-        self.findings.fights.note(Instant::now(), [(what.to_owned(), 0)]);
+        self.findings.conflicts.note(Instant::now(), [(what.to_owned(), 0)]);
         forward_chains::look(&mut self.sockets.nft, &self.goal.desired.ranges)
     }
 

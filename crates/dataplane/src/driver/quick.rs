@@ -199,6 +199,7 @@ mod tests {
     use crate::model::{Kind, Link};
     use crate::plan::plan;
     use crate::tests::pure::{facts, link};
+    use weft_netlink::devconf::Conf;
 
     fn mapping(port: u8) -> PortMapping {
         PortMapping {
@@ -236,7 +237,7 @@ mod tests {
         for pod in &touched.after {
             observed.links.entry(pod.host_ifname.clone()).or_insert_with(|| Link {
                 up: true,
-                accepts_ra: true,
+                conf: Conf { accepts_ra: true, ..Conf::default() },
                 ..link(Kind::Other("veth".to_owned()))
             });
         }

@@ -2,6 +2,7 @@
 //!
 //! Its packets come in by a device of its own, and sets say which address belongs to which device.
 
+use weft_proto::Family;
 use weft_proto::names::POD_GROUP;
 
 use super::ruleset::{Add, ElementKey};
@@ -12,13 +13,13 @@ use weft_netlink::nft::expr::{DROP, REG, Rule, ifname, octets};
 pub(crate) fn rules(add: &mut Add<'_>) {
     // Nothing is accepted here: what has the right address is judged by the rest of `guard`. No
     // chain of their own either: to jump there takes longer than the few rules that are left.
-    for (set, ipv6) in [("senders4", false), ("senders6", true)] {
+    for (set, family) in [("senders4", Family::V4), ("senders6", Family::V6)] {
         let stranger = Rule::default()
-            .version(ipv6)
+            .version(family)
             .iif_group(POD_GROUP)
-            .family(ipv6)
+            .family(family)
             .load_iif(REG)
-            .load_address(true, ipv6, REG + 4)
+            .load_address(true, family, REG + 4)
             .not_in(set, REG);
         add("guard", stranger.verdict(DROP, None));
     }

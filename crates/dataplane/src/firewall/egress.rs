@@ -4,6 +4,7 @@ use std::iter;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use weft_proto::Family;
 use weft_proto::names::{BRIDGE, VXLAN};
 
 use super::ruleset::{Add, net};
@@ -25,9 +26,9 @@ const SHORT: u16 = 1024;
 /// does what somebody keeps from being tracked on purpose.
 pub(crate) fn astray(ranges: &[IpNet], add: &mut Add<'_>) {
     for range in ranges {
-        let ipv6 = range.addr().is_ipv6();
-        let inside = ranges.iter().filter(|range| range.addr().is_ipv6() == ipv6);
-        let pods = Rule::default().version(ipv6).invalid().source(*range);
+        let family = Family::of_net(range);
+        let inside = ranges.iter().filter(|range| Family::of_net(range) == family);
+        let pods = Rule::default().version(family).invalid().source(*range);
         let leaving = inside.fold(pods, |rule, range| rule.not_destination(*range));
         add("forward", leaving.not_oif_prefix(BRIDGE).verdict(DROP, None));
     }
@@ -37,7 +38,7 @@ pub(crate) fn astray(ranges: &[IpNet], add: &mut Add<'_>) {
 /// `ports` says whether a pod's own port is kept where it is free.
 pub(crate) fn masquerade(ranges: &[IpNet], mut taken: Vec<u16>, ports: Ports, add: &mut Add<'_>) {
     for range in ranges {
-        let pod = Rule::default().family(range.addr().is_ipv6()).source(*range);
+        let pod = Rule::default().family(Family::of_net(range)).source(*range);
         let rule = pod.not_oif_prefix(BRIDGE);
         add("postrouting", rule.verdict(JUMP, Some("outside")));
     }
@@ -45,7 +46,7 @@ pub(crate) fn masquerade(ranges: &[IpNet], mut taken: Vec<u16>, ports: Ports, ad
         IpNet::new(IpAddr::from([0xff, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]), 8);
     let inside = ranges.iter().copied().chain([net([224, 0, 0, 0], 4)]).chain(multicast6.ok());
     for range in inside {
-        let rule = Rule::default().family(range.addr().is_ipv6()).destination(range);
+        let rule = Rule::default().family(Family::of_net(&range)).destination(range);
         add("outside", rule.verdict(RETURN, None));
     }
     taken.sort_unstable();
@@ -71,9 +72,10 @@ pub(crate) fn masquerade(ranges: &[IpNet], mut taken: Vec<u16>, ports: Ports, ad
 /// nothing. The answer would come past the tunnel, where firewalls of clouds and `rp_filter` drop
 /// what comes from a pod's address.
 pub(crate) fn tunnelled(ranges: &[IpNet], add: &mut Add<'_>) {
-    for ipv6 in [false, true] {
-        let own = ranges.iter().filter(|range| range.addr().is_ipv6() == ipv6);
-        let other = own.fold(Rule::default().version(ipv6), |rule, range| rule.not_source(*range));
+    for family in Family::ALL {
+        let own = ranges.iter().filter(|range| Family::of_net(range) == family);
+        let other =
+            own.fold(Rule::default().version(family), |rule, range| rule.not_source(*range));
         add("postrouting", other.oif_prefix(VXLAN).source_local().masquerade(Ports::Random));
     }
 }

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
-use weft_proto::api::{Condition, PortMapping};
+use weft_proto::Family;
+use weft_proto::api::{Condition, PortMapping, Reason};
 use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN, WIREGUARD};
 
+use crate::DataplaneConfig;
 use crate::desired::condition;
 use crate::fastpath::MARK;
 use crate::firewall::{anti_spoofing, egress};
@@ -148,27 +150,16 @@ pub(crate) struct Wanted<'a> {
     pub overlay: Option<Ipv4Addr>,
     /// Own underlay addresses: where the packets of tunnels go.
     pub underlay: &'a [IpAddr],
-    /// UDP port of the mesh.
-    pub mesh_port: u16,
-    /// UDP port of the tunnels.
-    pub vxlan_port: u16,
-    /// Whether tunnels go through WireGuard.
-    pub encryption: EncryptionMode,
-    /// UDP port of WireGuard.
-    pub encryption_port: u16,
-    /// Plain routes to the pods of other nodes.
-    pub direct_routing: bool,
-    /// There are programs that note flows.
-    pub fast_path: bool,
-    /// Pods keep their source ports towards the outside, where those are free.
-    pub keeps_ports: bool,
+    /// Ports, and what else the node was told.
+    pub config: &'a DataplaneConfig,
 }
 
 impl Wanted<'_> {
     /// UDP ports between the nodes that nobody but the kernel uses.
     fn kernels_ports(&self) -> impl Iterator<Item = u16> {
-        let encrypted = self.encryption != EncryptionMode::Off;
-        [self.vxlan_port].into_iter().chain(encrypted.then_some(self.encryption_port))
+        let config = self.config;
+        let encrypted = config.encryption != EncryptionMode::Off;
+        [config.vxlan_port].into_iter().chain(encrypted.then_some(config.encryption_port))
     }
 }
 
@@ -200,18 +191,18 @@ pub(crate) fn ruleset(wanted: Wanted<'_>) -> Ruleset {
     untracked(wanted, &mut add);
     anti_spoofing::rules(&mut add);
     forged(wanted, &mut add);
-    if wanted.encryption == EncryptionMode::Require {
-        in_the_clear(wanted.vxlan_port, ranges, &mut add);
+    if wanted.config.encryption == EncryptionMode::Require {
+        in_the_clear(wanted.config.vxlan_port, ranges, &mut add);
     }
-    if wanted.encryption != EncryptionMode::Off {
-        encrypted_again(wanted.vxlan_port, &mut add);
+    if wanted.config.encryption != EncryptionMode::Off {
+        encrypted_again(wanted.config.vxlan_port, &mut add);
     }
     filters(wanted, &mut add);
     if host_ports {
         dnat(wanted.own, wanted.overlay, &mut add);
     }
     marked(wanted.overlay, &mut add);
-    let ports = if wanted.keeps_ports { Ports::Kept } else { Ports::Random };
+    let ports = if wanted.config.keeps_ports { Ports::Kept } else { Ports::Random };
     egress::masquerade(ranges, wanted.kernels_ports().collect(), ports, &mut add);
     egress::tunnelled(ranges, &mut add);
     out
@@ -229,9 +220,9 @@ pub(crate) type Add<'a> = dyn FnMut(&'static str, Rule) + 'a;
 /// a tunnel passes here, too: only the device sets it apart, so that is asked for before exact port
 /// and protocol.
 fn forged(wanted: Wanted<'_>, add: &mut Add<'_>) {
-    let tunnel = Rule::default().dport(wanted.vxlan_port, wanted.vxlan_port);
+    let tunnel = Rule::default().dport(wanted.config.vxlan_port, wanted.config.vxlan_port);
     add("arriving", tunnel.iif("lo").l4proto(UDP).verdict(DROP, None));
-    for (first, last) in closed(wanted.mesh_port, wanted.vxlan_port) {
+    for (first, last) in closed(wanted.config.mesh_port, wanted.config.vxlan_port) {
         // By a device of a pod or by the tunnel: all their names begin so. A service may lead there,
         // too: here its address is translated already.
         let arriving = Rule::default().dport_like(first, last).iif_prefix(BRIDGE);
@@ -242,7 +233,7 @@ fn forged(wanted: Wanted<'_>, add: &mut Add<'_>) {
         let leaving = leaving.iif_prefix(BRIDGE).not_oif_prefix(BRIDGE);
         // Clients may have the port as well, and want their answers. With plain routes to pods a
         // "client" may be a node, by kube-proxy's masquerading, and the answer go into its tunnel.
-        let forged = if wanted.direct_routing { leaving } else { leaving.unanswered() };
+        let forged = if wanted.config.direct_routing { leaving } else { leaving.unanswered() };
         add("forward", forged.verdict(DROP, None));
     }
 }
@@ -266,7 +257,7 @@ fn in_the_clear(vxlan_port: u16, ranges: &[IpNet], add: &mut Add<'_>) {
     // A node forwards to its pods, like any router, also what comes without a tunnel. Nothing true
     // comes so from a pod's address: outside the tunnels pods have that of their node.
     for range in ranges {
-        let pod = Rule::default().version(range.addr().is_ipv6()).source(*range);
+        let pod = Rule::default().version(Family::of_net(range)).source(*range);
         add("forward", pod.not_iif_prefix(BRIDGE).verdict(DROP, None));
     }
 }
@@ -285,11 +276,11 @@ fn untracked(wanted: Wanted<'_>, add: &mut Add<'_>) {
     for port in wanted.kernels_ports() {
         let tunnel = || Rule::default().dport(port, port);
         for own in wanted.underlay {
-            let to = tunnel().version(own.is_ipv6()).destination(IpNet::from(*own));
+            let to = tunnel().version(Family::of(*own)).destination(IpNet::from(*own));
             // What pods and processes of this node send here is of no tunnel.
             // Fragments are tracked: only the first has the port, and without it the kernel could
             // not put the others together.
-            let whole = to.not_iif_prefix_nor(BRIDGE, "lo").whole(own.is_ipv6());
+            let whole = to.not_iif_prefix_nor(BRIDGE, "lo").whole(Family::of(*own));
             let arrived = whole.l4proto(UDP).notrack();
             add("guard", arrived.verdict(ACCEPT, None));
         }
@@ -301,7 +292,7 @@ fn untracked(wanted: Wanted<'_>, add: &mut Add<'_>) {
 fn filters(wanted: Wanted<'_>, add: &mut Add<'_>) {
     // route_localnet is on for host ports on 127.0.0.1; that must not open
     // the node's own loopback services to pods or peers.
-    let loopback = Rule::default().destination(net([127, 0, 0, 0], 8)).family(false);
+    let loopback = Rule::default().destination(net([127, 0, 0, 0], 8)).family(Family::V4);
     add("guard", loopback.iif_prefix(BRIDGE).verdict(DROP, None));
     // What came through a tunnel ends here: while two nodes disagree about a
     // block, packets must not circle.
@@ -309,7 +300,7 @@ fn filters(wanted: Wanted<'_>, add: &mut Add<'_>) {
     add("forward", circle);
     // Before the rule that ends the chain for SYNs and answers to them.
     egress::astray(wanted.ranges, add);
-    if wanted.fast_path {
+    if wanted.config.fast_path {
         // Before the next rule, which ends the chain for answers to a SYN.
         add("forward", Rule::default().plain_connection().mark(MARK));
     }
@@ -319,9 +310,9 @@ fn filters(wanted: Wanted<'_>, add: &mut Add<'_>) {
         add("clamp", rule.l4proto(6).clamp_mss());
     }
     // What a pod sends itself by a service goes out where it came in, on purpose: so no redirects.
-    let redirect = Rule::default().icmp_type(5).l4proto(1).family(false).oif_prefix(BRIDGE);
+    let redirect = Rule::default().icmp_type(5).l4proto(1).family(Family::V4).oif_prefix(BRIDGE);
     add("local", redirect.verdict(DROP, None));
-    let redirect = Rule::default().icmp_type(137).l4proto(58).family(true).oif_prefix(BRIDGE);
+    let redirect = Rule::default().icmp_type(137).l4proto(58).family(Family::V6).oif_prefix(BRIDGE);
     add("local", redirect.verdict(DROP, None));
 }
 
@@ -329,15 +320,15 @@ fn filters(wanted: Wanted<'_>, add: &mut Add<'_>) {
 fn to_node(own: Option<&[IpNet]>) -> Vec<Rule> {
     let Some(own) = own else { return vec![Rule::default().destination_local()] };
     let all = own.iter().copied().chain([net([127, 0, 0, 0], 8)]);
-    all.map(|net| Rule::default().family(net.addr().is_ipv6()).destination(net)).collect()
+    all.map(|net| Rule::default().family(Family::of_net(&net)).destination(net)).collect()
 }
 
 /// Hides who sends to a pod of this node behind the node's own address in the pod network. To
 /// masquerade would not do that: a host end has no address, so the kernel would take one of any
 /// device. A pod that has an interface in that one's network, as with Multus and macvlan, would
 /// answer by it, and not reach its node. (For IPv6 the kernel looks for the address that fits best.)
-fn as_node(rule: Rule, ipv6: bool, overlay: Option<Ipv4Addr>) -> Rule {
-    match overlay.filter(|_| !ipv6) {
+fn as_node(rule: Rule, family: Family, overlay: Option<Ipv4Addr>) -> Rule {
+    match overlay.filter(|_| family == Family::V4) {
         Some(own) => rule.snat(own),
         None => rule.masquerade(Ports::Random),
     }
@@ -348,7 +339,7 @@ fn marked(overlay: Option<Ipv4Addr>, add: &mut Add<'_>) {
     /// Its `iptablesMasqueradeBit`, which hardly anybody changes.
     const MASQUERADE: u32 = 1 << 14;
     if let Some(own) = overlay {
-        let rule = Rule::default().oif_group(POD_GROUP).marked(MASQUERADE).family(false);
+        let rule = Rule::default().oif_group(POD_GROUP).marked(MASQUERADE).family(Family::V4);
         add("marked", rule.snat(own));
     }
 }
@@ -362,46 +353,47 @@ fn dnat(own: Option<&[IpNet]>, overlay: Option<Ipv4Addr>, add: &mut Add<'_>) {
     // The kernel lets no packet from ::1 leave the node: refused at once is better than never
     // answered, for clients that try it before 127.0.0.1.
     let loopback =
-        Rule::default().family(true).destination(IpAddr::from(Ipv6Addr::LOCALHOST).into());
+        Rule::default().family(Family::V6).destination(IpAddr::from(Ipv6Addr::LOCALHOST).into());
     add("hostports", loopback.verdict(RETURN, None));
-    for (ipv6, on, any, words) in
-        [(false, "ports4_on", "ports4", 1), (true, "ports6_on", "ports6", 4)]
-    {
+    for (family, on, any, hairpin, words) in [
+        (Family::V4, "ports4_on", "ports4", "hairpin4", 1),
+        (Family::V6, "ports6_on", "ports6", "hairpin6", 4),
+    ] {
         let on_address = Rule::default()
-            .family(ipv6)
-            .load_address(false, ipv6, REG)
+            .family(family)
+            .load_address(false, family, REG)
             .load_l4proto(REG + words)
             .load_dport(REG + words + 1)
             .lookup(on, REG, Some(REG))
-            .dnat(ipv6, REG, REG + words);
+            .dnat(family, REG, REG + words);
         add("hostports", on_address);
-        if !ipv6 {
+        if family == Family::V4 {
             // There may be the node's own resolver, as systemd's at 127.0.0.53.
-            let others = Rule::default().family(false).destination(net([127, 0, 0, 0], 8));
+            let others = Rule::default().family(Family::V4).destination(net([127, 0, 0, 0], 8));
             let others = others.not_destination(net([127, 0, 0, 1], 32));
             add("hostports", others.verdict(RETURN, None));
         }
         let on_any = Rule::default()
-            .family(ipv6)
+            .family(family)
             .load_l4proto(REG)
             .load_dport(REG + 1)
             .lookup(any, REG, Some(REG))
-            .dnat(ipv6, REG, REG + words);
+            .dnat(family, REG, REG + words);
         add("hostports", on_any);
         // A pod that reaches itself through its host port, and a host port
         // reached over loopback, need an answer that comes back through us.
         let itself = Rule::default()
             .oif_prefix(BRIDGE)
             .was_dnat()
-            .family(ipv6)
-            .load_address(true, ipv6, REG)
-            .load_address(false, ipv6, REG + words)
-            .lookup(if ipv6 { "hairpin6" } else { "hairpin4" }, REG, None);
-        add("postrouting", as_node(itself, ipv6, overlay));
+            .family(family)
+            .load_address(true, family, REG)
+            .load_address(false, family, REG + words)
+            .lookup(hairpin, REG, None);
+        add("postrouting", as_node(itself, family, overlay));
     }
-    let loopback = Rule::default().oif_prefix(BRIDGE).was_dnat().family(false);
+    let loopback = Rule::default().oif_prefix(BRIDGE).was_dnat().family(Family::V4);
     let loopback = loopback.source(net([127, 0, 0, 0], 8));
-    add("postrouting", as_node(loopback, false, overlay));
+    add("postrouting", as_node(loopback, Family::V4, overlay));
 }
 
 pub(crate) fn net(octets: [u8; 4], prefix: u8) -> IpNet {
@@ -417,7 +409,7 @@ pub(crate) fn elements(intent: &Intent) -> (Elements, Vec<Condition>) {
         for (element, value) in pod_elements(pod) {
             match out.get(&element) {
                 Some(other) if *other != value => conditions.push(condition(
-                    "HostPortConflict",
+                    Reason::HostPortConflict,
                     format!("a host port of {key} is taken by another pod of this node"),
                     "give one of the two pods another hostPort",
                 )),
@@ -502,16 +494,16 @@ fn port_element(mapping: &PortMapping, address: IpAddr) -> Option<(ElementKey, V
         "sctp" => 132,
         _ => return None,
     };
-    let ipv6 = address.is_ipv6();
+    let family = Family::of(address);
     let on = mapping.host_ip.filter(|ip| !ip.is_unspecified());
-    if mapping.host_ip.is_some_and(|ip| ip.is_ipv6() != ipv6) {
+    if mapping.host_ip.is_some_and(|ip| Family::of(ip) != family) {
         return None;
     }
-    let set = match (ipv6, on) {
-        (false, None) => "ports4",
-        (true, None) => "ports6",
-        (false, Some(_)) => "ports4_on",
-        (true, Some(_)) => "ports6_on",
+    let set = match (family, on) {
+        (Family::V4, None) => "ports4",
+        (Family::V6, None) => "ports6",
+        (Family::V4, Some(_)) => "ports4_on",
+        (Family::V6, Some(_)) => "ports6_on",
     };
     let mut key = on.map(octets).unwrap_or_default();
     key.extend([proto, 0, 0, 0]);

@@ -1,7 +1,7 @@
 //! The kernel's table of tracked connections: what no longer fits is dropped, and only the
 //! kernel's log says so.
 
-use weft_proto::api::Condition;
+use weft_proto::api::{Condition, Reason};
 
 use crate::desired;
 use weft_netlink::sysctl;
@@ -30,7 +30,7 @@ fn full(count: u64, max: u64) -> Option<Condition> {
          raise its conntrack.maxPerCore, too; `conntrack -L` shows whose they are",
         max.saturating_mul(2)
     );
-    Some(desired::condition("ConntrackFull", message, &hint))
+    Some(desired::condition(Reason::ConntrackFull, message, &hint))
 }
 
 #[cfg(test)]
@@ -42,7 +42,7 @@ mod tests {
         assert_eq!(full(94_999, 100_000), None);
         assert_eq!(full(7, 0), None);
         let told = full(95_000, 100_000).unwrap();
-        assert_eq!(told.reason, "ConntrackFull");
+        assert_eq!(told.reason, Reason::ConntrackFull);
         assert!(told.message.contains("95000 of 100000"), "{}", told.message);
         assert!(told.hint.contains("nf_conntrack_max=200000"), "{}", told.hint);
         assert!(told.message.ends_with("dropped soon"), "{}", told.message);

@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
-use weft_proto::api::Condition;
+use weft_proto::api::{Condition, Reason};
 use weft_proto::names::{BRIDGE, NFT_TABLE};
 
 use crate::desired::condition;
@@ -46,7 +46,7 @@ pub(crate) struct Found {
 
 /// A base chain of others.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Chain {
+pub struct Chain {
     family: u8,
     table: String,
     chain: String,
@@ -80,7 +80,7 @@ struct Way {
 
 /// A change to a chain of others: rules of ours come and go, nothing else.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Edit {
+pub enum Edit {
     /// At the head of iptables' chain of a family, this accept of ours.
     Insert(u8, usize),
     /// A rule of ours, by handle.
@@ -245,7 +245,7 @@ impl Chain {
 
 /// What is to be done so that our accepts are where they are needed, and
 /// nowhere else. Applied, there is nothing more to do.
-pub(crate) fn edits(chains: &[Chain], ranges: &[IpNet], enabled: bool) -> Vec<Edit> {
+pub fn edits(chains: &[Chain], ranges: &[IpNet], enabled: bool) -> Vec<Edit> {
     let mut out = Vec::new();
     let wanted = accepts();
     for chain in chains.iter().filter(|chain| chain.is_of_iptables()) {
@@ -289,17 +289,14 @@ pub(crate) fn apply(socket: &mut Requests, edits: &[Edit]) -> Result<(), Refused
 }
 
 /// Those that let nothing of ours pass.
-pub(crate) fn blockers<'a>(
-    chains: &'a [Chain],
-    ranges: &'a [IpNet],
-) -> impl Iterator<Item = &'a Chain> {
+pub fn blockers<'a>(chains: &'a [Chain], ranges: &'a [IpNet]) -> impl Iterator<Item = &'a Chain> {
     let wanted = accepts();
     chains.iter().filter(move |chain| chain.drops(ranges) && !chain.has_accepts(&wanted))
 }
 
 /// A notification about a chain on the forward hook, or iptables' rules there.
 /// `kind` is the message type without the subsystem.
-pub(crate) fn matters(kind: u16, payload: &[u8]) -> bool {
+pub fn matters(kind: u16, payload: &[u8]) -> bool {
     const NEWCHAIN: u16 = 3;
     const DELRULE: u16 = 8;
     let body = payload.get(4..).unwrap_or_default();
@@ -313,7 +310,7 @@ pub(crate) fn matters(kind: u16, payload: &[u8]) -> bool {
 }
 
 /// A base chain of others and its hook, the rules still to be read.
-pub(crate) fn base_chain(payload: &[u8]) -> Option<(u32, Chain)> {
+pub fn base_chain(payload: &[u8]) -> Option<(u32, Chain)> {
     let family = *payload.first()?;
     let body = payload.get(4..)?;
     let hook = attr(attr(body, 4)?, 1).and_then(be32)?;
@@ -352,7 +349,7 @@ fn is_module(data: &[u8], name: &str) -> bool {
 }
 
 /// A rule without a match that drops or rejects.
-pub(crate) fn drops_everything(rule: &[u8]) -> bool {
+pub fn drops_everything(rule: &[u8]) -> bool {
     let mut drops = false;
     for (name, data) in expressions(rule) {
         match name.as_str() {
@@ -369,7 +366,7 @@ pub(crate) fn drops_everything(rule: &[u8]) -> bool {
 
 /// The ranges that a rule names, or all if it names all our devices, and does not drop: whoever
 /// wrote it means us.
-pub(crate) fn lets_pass(rule: &[u8], ranges: &[IpNet]) -> BTreeSet<IpNet> {
+pub fn lets_pass(rule: &[u8], ranges: &[IpNet]) -> BTreeSet<IpNet> {
     let mut named = BTreeSet::new();
     for (name, data) in expressions(rule) {
         match name.as_str() {
@@ -400,7 +397,7 @@ fn family_name(family: u8) -> &'static str {
 }
 
 /// What an operator should know about them.
-pub(crate) fn conditions<'a>(blockers: impl IntoIterator<Item = &'a Chain>) -> Vec<Condition> {
+pub fn conditions<'a>(blockers: impl IntoIterator<Item = &'a Chain>) -> Vec<Condition> {
     blockers
         .into_iter()
         .map(|b| {
@@ -410,7 +407,7 @@ pub(crate) fn conditions<'a>(blockers: impl IntoIterator<Item = &'a Chain>) -> V
                 "chain {family} {table} {chain} on the forward hook {how}, and no rule there lets \
                  pod traffic pass; an accept of weft's cannot overrule it"
             );
-            condition("ForwardDrop", message, &format!("`{}`", fix(family, table, chain)))
+            condition(Reason::ForwardDrop, message, &format!("`{}`", fix(family, table, chain)))
         })
         .collect()
 }

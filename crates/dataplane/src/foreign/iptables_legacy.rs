@@ -10,7 +10,8 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use ipnet::IpNet;
 use nix::libc;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
-use weft_proto::api::Condition;
+use weft_proto::Family;
+use weft_proto::api::{Condition, Reason};
 use weft_proto::names::BRIDGE;
 
 use crate::desired::condition;
@@ -32,12 +33,12 @@ const LARGEST: usize = 64 << 20;
 
 /// What an operator should know about it.
 pub(crate) fn conditions(ranges: &[IpNet]) -> Vec<Condition> {
-    let is_closed = |ipv6: &bool| {
-        ranges.iter().any(|range| range.addr().is_ipv6() == *ipv6)
-            && table(*ipv6, "filter").is_some_and(|(forward, all)| drops(&all, forward, *ipv6))
+    let is_closed = |family: &Family| {
+        ranges.iter().any(|range| Family::of_net(range) == *family)
+            && table(*family, "filter").is_some_and(|(forward, all)| drops(&all, forward, *family))
     };
-    let told = |ipv6| {
-        let tool = tool(ipv6);
+    let told = |family| {
+        let tool = tool(family);
         let message = format!(
             "{tool}'s FORWARD chain has policy DROP, and no rule there lets pod traffic pass; an \
              accept of weft's cannot overrule it"
@@ -45,41 +46,46 @@ pub(crate) fn conditions(ranges: &[IpNet]) -> Vec<Condition> {
         let hint = format!(
             "`{tool} -I FORWARD -i {BRIDGE}+ -j ACCEPT && {tool} -I FORWARD -o {BRIDGE}+ -j ACCEPT`"
         );
-        condition("ForwardDrop", message, &hint)
+        condition(Reason::ForwardDrop, message, &hint)
     };
-    [false, true].into_iter().filter(is_closed).map(told).collect()
+    Family::ALL.into_iter().filter(is_closed).map(told).collect()
 }
 
 /// The program of a family.
-pub(crate) fn tool(ipv6: bool) -> &'static str {
-    if ipv6 { "ip6tables-legacy" } else { "iptables-legacy" }
+pub(crate) fn tool(family: Family) -> &'static str {
+    match family {
+        Family::V4 => "iptables-legacy",
+        Family::V6 => "ip6tables-legacy",
+    }
 }
 
 /// Where FORWARD begins among the entries of a table, and where its policy is.
 type Forward = (usize, usize);
 
 /// The entries of a table, if it is in use.
-pub(crate) fn table(ipv6: bool, name: &str) -> Option<(Forward, Vec<u8>)> {
+pub(crate) fn table(family: Family, name: &str) -> Option<(Forward, Vec<u8>)> {
     // Asking for a table that is not in use would load it.
-    let file = if ipv6 { "ip6_tables_names" } else { "ip_tables_names" };
+    let file = match family {
+        Family::V4 => "ip_tables_names",
+        Family::V6 => "ip6_tables_names",
+    };
     let names = std::fs::read_to_string(format!("/proc/thread-self/net/{file}")).ok()?;
     if !names.lines().any(|known| known == name) {
         return None;
     }
-    read(ipv6, name).unwrap_or_else(|error| {
-        tracing::debug!(%error, "table {name} of {} not read", tool(ipv6));
+    read(family, name).unwrap_or_else(|error| {
+        tracing::debug!(%error, "table {name} of {} not read", tool(family));
         None
     })
 }
 
-fn read(ipv6: bool, name: &str) -> std::io::Result<Option<(Forward, Vec<u8>)>> {
+fn read(family: Family, name: &str) -> std::io::Result<Option<(Forward, Vec<u8>)>> {
     // A raw socket, as its own program has it, would need CAP_NET_RAW.
-    let (family, level) = if ipv6 {
-        (AddressFamily::Inet6, libc::IPPROTO_IPV6)
-    } else {
-        (AddressFamily::Inet, libc::IPPROTO_IP)
+    let (domain, level) = match family {
+        Family::V4 => (AddressFamily::Inet, libc::IPPROTO_IP),
+        Family::V6 => (AddressFamily::Inet6, libc::IPPROTO_IPV6),
     };
-    let socket = socket(family, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
+    let socket = socket(domain, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
     let mut info = vec![0_u8; INFO];
     info[..name.len()].copy_from_slice(name.as_bytes());
     get(&socket, level, GET_INFO, &mut info)?;
@@ -114,51 +120,54 @@ fn get(
 
 /// Where an entry (`struct ipt_entry`, `struct ip6t_entry`) says how far its target is. How long
 /// the entry is follows.
-fn target_offset(ipv6: bool) -> usize {
-    if ipv6 { 140 } else { 88 }
+fn target_offset(family: Family) -> usize {
+    match family {
+        Family::V4 => 88,
+        Family::V6 => 140,
+    }
 }
 
-fn entries(all: &[u8], ipv6: bool) -> impl Iterator<Item = &[u8]> {
+fn entries(all: &[u8], family: Family) -> impl Iterator<Item = &[u8]> {
     let mut at = 0;
     std::iter::from_fn(move || {
         let rest = all.get(at..)?;
-        let next = u16_at(rest, target_offset(ipv6) + 2).filter(|next| *next > 0)?;
+        let next = u16_at(rest, target_offset(family) + 2).filter(|next| *next > 0)?;
         at += usize::from(next);
         Some(rest.get(..usize::from(next)).unwrap_or(rest))
     })
 }
 
 /// The target of an entry.
-fn target(entry: &[u8], ipv6: bool) -> Option<&[u8]> {
-    entry.get(usize::from(u16_at(entry, target_offset(ipv6))?)..)
+fn target(entry: &[u8], family: Family) -> Option<&[u8]> {
+    entry.get(usize::from(u16_at(entry, target_offset(family))?)..)
 }
 
 /// What an entry decides, if it does so without a module: to drop, for example, or to go on at
 /// another entry.
-fn verdict(entry: &[u8], ipv6: bool) -> Option<i32> {
-    let target = target(entry, ipv6)?;
+fn verdict(entry: &[u8], family: Family) -> Option<i32> {
+    let target = target(entry, family)?;
     let is_module = target.get(2) != Some(&0);
     u32_at(target, TARGET).map(u32::cast_signed).filter(|_| !is_module)
 }
 
 /// A chain begins with an entry that is there for its name.
-fn is_name(entry: &[u8], ipv6: bool) -> bool {
-    let name = target(entry, ipv6).and_then(|target| target.get(2..));
+fn is_name(entry: &[u8], family: Family) -> bool {
+    let name = target(entry, family).and_then(|target| target.get(2..));
     name.is_some_and(|name| name.starts_with(b"ERROR\0"))
 }
 
 /// The entries that packets can come to on their way through this node: those of FORWARD, and of
 /// the chains they lead to.
-fn passed(all: &[u8], (first, policy): Forward, ipv6: bool) -> Vec<&[u8]> {
+fn passed(all: &[u8], (first, policy): Forward, family: Family) -> Vec<&[u8]> {
     let (mut out, mut known, mut left) = (Vec::new(), BTreeSet::new(), vec![first]);
     while let Some(mut at) = left.pop() {
-        let chain = entries(all.get(at..).unwrap_or_default(), ipv6);
-        for entry in chain.take_while(|entry| !is_name(entry, ipv6)) {
+        let chain = entries(all.get(at..).unwrap_or_default(), family);
+        for entry in chain.take_while(|entry| !is_name(entry, family)) {
             if !known.insert(at) {
                 break;
             }
             out.push(entry);
-            left.extend(verdict(entry, ipv6).and_then(|to| usize::try_from(to).ok()));
+            left.extend(verdict(entry, family).and_then(|to| usize::try_from(to).ok()));
             if at == policy {
                 break;
             }
@@ -169,9 +178,12 @@ fn passed(all: &[u8], (first, policy): Forward, ipv6: bool) -> Vec<&[u8]> {
 }
 
 /// The policy drops, and no entry that packets can come to before it names all our devices.
-pub(crate) fn drops(all: &[u8], forward: Forward, ipv6: bool) -> bool {
+pub fn drops(all: &[u8], forward: Forward, family: Family) -> bool {
     // Incoming and outgoing interface.
-    let places = if ipv6 { [64, 80] } else { [16, 32] };
+    let places = match family {
+        Family::V4 => [16, 32],
+        Family::V6 => [64, 80],
+    };
     // A mask says what of the name is compared. If that is more than these letters, it is a single
     // device: perhaps the bridge, where no pod is.
     let is_ours = |name: usize, entry: &[u8]| {
@@ -179,8 +191,8 @@ pub(crate) fn drops(all: &[u8], forward: Forward, ipv6: bool) -> bool {
         rest == Some(&0) && entry.get(name..).is_some_and(|n| n.starts_with(OURS))
     };
     let is_named = |entry: &[u8]| places.iter().any(|name| is_ours(*name, entry));
-    all.get(forward.1..).and_then(|policy| verdict(policy, ipv6)) == Some(DROP)
-        && !passed(all, forward, ipv6).into_iter().any(is_named)
+    all.get(forward.1..).and_then(|policy| verdict(policy, family)) == Some(DROP)
+        && !passed(all, forward, family).into_iter().any(is_named)
 }
 
 const OURS: &[u8] = BRIDGE.as_bytes();
@@ -188,8 +200,8 @@ const OURS: &[u8] = BRIDGE.as_bytes();
 const MASKS: usize = 32;
 
 /// A rule of this chain names a network that has addresses in common with one of `ranges`.
-pub(crate) fn names(all: &[u8], ipv6: bool, chain: &str, ranges: &[IpNet]) -> bool {
-    let length = if ipv6 { 16 } else { 4 };
+pub fn names(all: &[u8], family: Family, chain: &str, ranges: &[IpNet]) -> bool {
+    let length = family.address_len();
     // Source and destination, then their masks.
     let net = |entry: &[u8], which: usize| {
         let field = |n: usize| entry.get(n * length..(n + 1) * length);
@@ -197,9 +209,9 @@ pub(crate) fn names(all: &[u8], ipv6: bool, chain: &str, ranges: &[IpNet]) -> bo
         IpNet::new(ip(field(which)?)?, u8::try_from(bits).ok()?).ok().filter(|_| bits > 0)
     };
     let mut inside = false;
-    entries(all, ipv6).any(|entry| {
-        if is_name(entry, ipv6) {
-            let name = target(entry, ipv6).and_then(|target| target.get(TARGET..));
+    entries(all, family).any(|entry| {
+        if is_name(entry, family) {
+            let name = target(entry, family).and_then(|target| target.get(TARGET..));
             inside = name.map(text).as_deref() == Some(chain);
             return false;
         }
@@ -256,9 +268,12 @@ mod tests {
             .concat()
         };
         let forward = (2 * LENGTH, 3 * LENGTH);
-        assert!(drops(&table("docker0"), forward, false));
-        assert!(!drops(&table("weft+"), forward, false));
-        assert!(drops(&table("weft"), forward, false), "that is the bridge alone");
-        assert!(!drops(&table("docker0"), (2 * LENGTH, 4 * LENGTH), false), "its policy accepts");
+        assert!(drops(&table("docker0"), forward, Family::V4));
+        assert!(!drops(&table("weft+"), forward, Family::V4));
+        assert!(drops(&table("weft"), forward, Family::V4), "that is the bridge alone");
+        assert!(
+            !drops(&table("docker0"), (2 * LENGTH, 4 * LENGTH), Family::V4),
+            "its policy accepts"
+        );
     }
 }

@@ -6,11 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_netlink::codec::{F_APPEND, F_CREATE, Writer, text};
-use weft_netlink::codec::{attr, be32};
+use weft_netlink::codec::{F_APPEND, F_CREATE, Writer, attr, be32, text};
 use weft_netlink::nft::batch::{
-    Batch, DELCHAIN, DELRULE, DELTABLE, GETCHAIN, NEWCHAIN, NEWRULE, NEWTABLE, gone_is_empty,
-    header, of_table,
+    Batch, DELCHAIN, DELTABLE, GETCHAIN, NEWCHAIN, NEWRULE, NEWTABLE, gone_is_empty, header,
+    of_table,
 };
 use weft_netlink::nft::expr::Rule;
 use weft_netlink::socket::{Refused, Requests};
@@ -59,19 +58,6 @@ pub(crate) fn keep(socket: &mut Requests, devices: &BTreeSet<&str>) -> Result<bo
 pub(crate) fn remove(socket: &mut Requests) {
     let mut batch = Batch::new(socket, TABLE);
     batch.add_to(DELTABLE, 0, NETDEV, |_| {});
-    let _ = batch.commit();
-}
-
-/// Where the plugin `portmap` leads host ports to pods, ahead of weft's rules.
-const HOST_PORTS: &str = "CNI-HOSTPORT-DNAT";
-
-/// Ends the host ports that another network's plugin has made: weft has them for the same pods by now,
-/// and nobody would remove them with their pod. It may have none, or keep them in iptables-legacy.
-pub(crate) fn end_host_ports(socket: &mut Requests) {
-    const IPV4: u8 = 2;
-    let mut batch = Batch::new(socket, "nat");
-    // Without a number, it is all rules of the chain.
-    batch.add_to(DELRULE, 0, IPV4, |w| w.attr_str(2, HOST_PORTS));
     let _ = batch.commit();
 }
 

@@ -10,14 +10,19 @@
 //! 2. what pods send to each other's MACs the bridge hands to the node, which routes it;
 //! 3. the ports leave the bridge, one after another.
 
+mod before;
+mod direct;
 mod frames;
+mod hidden;
+mod inside;
+mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ipnet::IpNet;
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use nix::libc::{EBUSY, RTM_DELNEIGH, RTM_GETLINK, RTM_NEWNEIGH, RTM_SETLINK};
+use nix::libc::{EBUSY, RTM_DELNEIGH, RTM_NEWNEIGH, RTM_SETLINK};
 use weft_proto::attachment::Alias;
 use weft_proto::names::{POD_GROUP, bridge_mac, host_ifname};
 
@@ -25,14 +30,17 @@ use super::DataplaneError;
 use super::apply::{Indexes, apply, forwarding};
 use super::cleanup::{aside, cleanup_but_pods, failed, open};
 use super::desired::host_net;
-use super::model::{HostFacts, Kind, Link, Mac, Op, PodRoute};
+use super::model::{Link, Mac, Op, PodRoute};
 use super::netlink::Kernel;
-use super::observe::{self, all_links};
-use weft_netlink::codec::{F_ACK, F_CREATE, F_REPLACE, Writer, attr, text, u32_at};
+use super::observe::all_links;
+use weft_netlink::codec::{F_ACK, F_CREATE, F_REPLACE, Writer};
 use weft_netlink::devconf::{self, link_header};
 use weft_netlink::socket::{Refused, Requests};
 
+pub use before::{Bridge, Predecessor, is_device, is_there, part_by_tunnel, remove_predecessor};
+pub use direct::remove_direct_routes;
 pub(crate) use frames::{keep, remove};
+pub use inside::macs_behind;
 
 /// The kernel looks at changes of carriers once a second.
 const CARRIER: Duration = Duration::from_millis(1200);
@@ -40,90 +48,16 @@ const IFLA_IFNAME: u16 = 3;
 const IFLA_MASTER: u16 = 10;
 const IFLA_GROUP: u16 = 27;
 
-/// The network that a node had before, and whose pods it has taken over: until it is removed, its
-/// devices, addresses and routes are no mistake.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Predecessor {
-    /// The bridge of its pods.
-    pub bridge: String,
-    /// What the names of its tunnels begin with.
-    pub tunnels: String,
-    /// Length of what each node has of the pod network.
-    pub subnet_len: u8,
-}
-
-impl Predecessor {
-    fn has(&self, dev: &str) -> bool {
-        dev == self.bridge || dev.starts_with(&self.tunnels)
-    }
-
-    /// Leaves out of what the host says all that is of that network.
-    pub(crate) fn forget(&self, host: &mut HostFacts) {
-        host.addrs.retain(|(dev, ..)| !self.has(dev));
-        // Without tunnels, other nodes' pods are behind the nodes themselves.
-        host.routes.retain(|it| !self.has(&it.dev) && it.net.prefix_len() != self.subnet_len);
-    }
-}
-
-/// What another network's bridge looks like.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Bridge {
-    /// Its addresses, but for those of the link alone.
-    pub addresses: Vec<IpNet>,
-    /// The devices that are its ports.
-    pub ports: BTreeSet<String>,
-}
-
-/// The bridge of this name, if there is one.
-pub fn bridge_named(name: &str) -> Result<Option<Bridge>, DataplaneError> {
-    aside(|| {
-        let mut kernel = open()?;
-        let links = links(&mut kernel)?;
-        let Some(found) = links.get(name).filter(|link| link.kind == Kind::Bridge) else {
-            return Ok(None);
-        };
-        let host = observe::host(&mut kernel).map_err(|e| failed("read addresses", &e))?;
-        let own = host.addrs.into_iter().filter(|(dev, _, global)| dev == name && *global);
-        let addresses = own.map(|(_, net, _)| net).collect();
-        let mut ports = BTreeSet::new();
-        let all = |w: &mut Writer| link_header(w, 0, 0, 0);
-        let listed = kernel.raw.dump(RTM_GETLINK, all, |_, payload| {
-            let body = payload.get(16..).unwrap_or_default();
-            if attr(body, IFLA_MASTER).and_then(|index| u32_at(index, 0)) == Some(found.index) {
-                ports.extend(attr(body, IFLA_IFNAME).map(text));
-            }
-        });
-        listed.map_err(|e| failed("read links", &e))?;
-        Ok(Some(Bridge { addresses, ports }))
-    })?
-}
-
-/// What a node without pods has of another network: by the address of its tunnel, which is the first of
-/// that part, and by the length of what it knows others to have. As a bridge there would have it.
-pub fn part_by_tunnel(tunnels: &str) -> Result<Option<IpNet>, DataplaneError> {
-    let read = || observe::host(&mut open()?).map_err(|e| failed("read routes", &e));
-    Ok(part(&aside(read)??, tunnels))
-}
-
-fn part(host: &HostFacts, tunnels: &str) -> Option<IpNet> {
-    let is_its = |dev: &str| dev.starts_with(tunnels);
-    let own = host.addrs.iter().find(|(dev, net, _)| is_its(dev) && net.addr().is_ipv4())?;
-    let others =
-        host.routes.iter().filter(|route| is_its(&route.dev) && route.net.prefix_len() < 32);
-    let length = others.map(|route| route.net.prefix_len()).max()?;
-    IpNet::new(own.1.addr(), length).ok()?.hosts().next().and_then(|ip| IpNet::new(ip, length).ok())
-}
-
 /// Takes these pods over; the alias of each says where it is now, in its origin. The
 /// first thing the kernel refuses ends it; what was done until then stays, and can be done again.
-pub fn adopt(node_name: &str, pods: &[Alias]) -> Result<(), DataplaneError> {
-    aside(|| Mover::open()?.adopt(node_name, pods))?
+pub fn adopt(node_name: &str, pods: &[Alias], before: &Predecessor) -> Result<(), DataplaneError> {
+    aside(|| Mover::open()?.adopt(node_name, pods, before.is_common()))?
 }
 
 /// Leaves the host ports of pods that were taken over to weft's own rules.
 pub fn end_host_ports() -> Result<(), DataplaneError> {
     aside(|| {
-        frames::end_host_ports(&mut Mover::open()?.nft);
+        rules::end_host_ports(&mut Mover::open()?.nft);
         Ok(())
     })?
 }
@@ -139,15 +73,28 @@ pub fn leave() -> Result<(), DataplaneError> {
     cleanup_but_pods().map_err(|all| all.into_iter().next().unwrap_or(DataplaneError::Stopped))
 }
 
-/// Removes the devices of the network before, and with them its addresses and routes.
-pub fn remove_predecessor(before: &Predecessor) -> Result<(), DataplaneError> {
-    aside(|| {
-        let mut mover = Mover::open()?;
-        let names: Vec<String> =
-            mover.indexes.keys().filter(|name| before.has(name)).cloned().collect();
-        let ops: Vec<Op> = names.into_iter().map(Op::DelLink).collect();
-        mover.apply(&ops)
-    })?
+/// Before routes to other nodes' pods change: connections to these go on.
+pub(crate) fn before_routes_change(nft: &mut Requests, ops: &[Op]) {
+    let net = |op: &Op| match op {
+        Op::SetRoute((net, _), route) if route.is_to_peer() => Some(*net),
+        Op::DelRoute((net, _)) => Some(*net),
+        _ => None,
+    };
+    free(nft, &ops.iter().filter_map(net).collect::<Vec<_>>());
+}
+
+/// Lets connections to these addresses go on by other devices. Where that cannot be, they end.
+fn free(nft: &mut Requests, to: &[IpNet]) {
+    match hidden::free(nft, to) {
+        Ok(0) => {}
+        Ok(count) => tracing::debug!(count, "connections go on by other devices"),
+        Err(error) => tracing::warn!(%error, "connections by node ports may break"),
+    }
+}
+
+/// The pods' addresses.
+fn addresses<'a>(pods: impl IntoIterator<Item = &'a Alias>) -> Vec<IpNet> {
+    pods.into_iter().flat_map(|pod| &pod.addresses).map(|ip| host_net(*ip)).collect()
 }
 
 fn links(kernel: &mut Kernel) -> Result<BTreeMap<String, Link>, DataplaneError> {
@@ -178,7 +125,13 @@ impl Mover {
         self.indexes.get(name).copied().unwrap_or(0)
     }
 
-    fn adopt(&mut self, node_name: &str, pods: &[Alias]) -> Result<(), DataplaneError> {
+    /// `common`: their bridge is that of all nodes.
+    fn adopt(
+        &mut self,
+        node_name: &str,
+        pods: &[Alias],
+        common: bool,
+    ) -> Result<(), DataplaneError> {
         let bridges: BTreeSet<&str> = pods.iter().filter_map(bridge).collect();
         let same = bridges.iter().map(|bridge| self.same_mac(bridge));
         self.send(&same.collect::<Vec<_>>())?;
@@ -191,7 +144,7 @@ impl Mover {
         let names: Vec<String> = pods.iter().map(name).collect();
         let devices = names.iter().map(String::as_str).chain(bridges.iter().copied()).collect();
         keep(&mut self.nft, &devices).map_err(|e| failed("take frames for other MACs", &e))?;
-        let answer = bridges.iter().map(|bridge| self.answers(bridge));
+        let answer = bridges.iter().map(|bridge| self.answers(bridge, common));
         self.send(&answer.collect::<Vec<_>>())?;
         // The node's way to each pod, past the bridge.
         let mut ways: Vec<Op> = Vec::new();
@@ -201,6 +154,7 @@ impl Mover {
                 Op::SetPodRoute(host_net(*ip), PodRoute { dev: dev.clone(), src: None })
             }));
         }
+        free(&mut self.nft, &addresses(pods));
         self.apply(&ways)?;
         let macs: Vec<Change<'_>> = pods.iter().filter_map(|pod| self.own_mac(pod, true)).collect();
         self.send(&macs)?;
@@ -230,6 +184,7 @@ impl Mover {
         // With its first port a bridge gets a carrier, and sends nothing until the kernel has noticed
         // that. Until then the node goes on sending past it.
         std::thread::sleep(CARRIER);
+        free(&mut self.nft, &addresses(pods.iter().copied()));
         for pod in &pods {
             let (Some(origin), dev) = (&pod.origin, name(pod)) else { continue };
             if let Some(change) = self.own_mac(pod, false) {
@@ -328,12 +283,16 @@ impl Mover {
     }
 
     /// A bridge answers who asks for the MACs of pods that have left it.
-    fn answers(&self, bridge: &str) -> Change<'static> {
+    fn answers(&self, bridge: &str, common: bool) -> Change<'static> {
         let index = self.index(bridge);
         let change = move |w: &mut Writer, seq: u32| {
             w.message(RTM_SETLINK, F_ACK, seq, |w| {
                 link_header(w, index, 0, 0);
-                devconf::write_answers(w, true);
+                if common {
+                    devconf::write_answers_for_here(w);
+                } else {
+                    devconf::write_answers(w, true);
+                }
             });
         };
         (format!("let {bridge} answer for pods"), Box::new(change))

@@ -1,11 +1,17 @@
 //! In namespaces: a node with a bridge, and pods on it as flannel wires them.
 
-use std::net::IpAddr;
+use std::io::{Read, Write};
+use std::net::{IpAddr, TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 
 use super::*;
+use weft_netlink::devconf::UNKNOWN_MEDIUM;
 use weft_proto::attachment::{AttachmentKey, Origin};
 use weft_testkit::Ns;
+
+fn flannel() -> Predecessor {
+    Predecessor { bridge: "cni0".into(), tunnels: "flannel".into(), subnet_len: Some(24) }
+}
 
 /// A pod behind a port of `cni0`, and what weft is to know of it.
 fn pod(node: &Ns, name: &str, address: &str) -> (Ns, Alias) {
@@ -54,10 +60,129 @@ fn host_ports_of_the_old_plugin_end() {
     node.run(end_host_ports).unwrap();
     node.sh("iptables-nft -t nat -N CNI-HOSTPORT-DNAT && iptables-nft -t nat -N CNI-DN-1
          iptables-nft -t nat -A PREROUTING -m addrtype --dst-type LOCAL -j CNI-HOSTPORT-DNAT
+         iptables-nft -t nat -A CNI-DN-1 -p tcp --dport 80 -j DNAT --to 10.244.1.10:80
          iptables-nft -t nat -A CNI-HOSTPORT-DNAT -p tcp --dport 80 -j CNI-DN-1");
     node.run(end_host_ports).unwrap();
     let left = node.sh("iptables-nft -t nat -S");
-    assert!(!left.contains("--dport 80") && left.contains("-A PREROUTING"), "{left}");
+    assert!(!left.contains("-j CNI-DN-1") && left.contains("-A PREROUTING"), "{left}");
+    // A pod of another network has come since.
+    node.sh("iptables-nft -t nat -N CNI-DN-2
+         iptables-nft -t nat -A CNI-DN-2 -p tcp --dport 81 -j DNAT --to 10.9.1.10:81
+         iptables-nft -t nat -A CNI-HOSTPORT-DNAT -p tcp --dport 81 -j CNI-DN-2");
+    node.run(|| remove_predecessor(&flannel())).unwrap();
+    let left = node.sh("iptables-nft -t nat -S");
+    assert!(!left.contains("CNI-DN-1") && left.contains("-A CNI-DN-2"), "{left}");
+}
+
+/// As Weave Net's is, by way of its agents.
+#[test]
+fn a_bridge_of_all_nodes_answers_for_pods_of_this_one_alone() {
+    let (node, far) = (Ns::new("common"), Ns::new("far"));
+    node.sh(&format!(
+        "ip link add weave type bridge && ip addr add 10.32.0.1/12 dev weave && ip link set weave up
+         ip link add port type veth peer name eth0 netns {} && ip link set port master weave up
+         ip link add here type veth peer name here1 && ip link set here up && ip link set here1 up
+         ip link add others type veth peer name others1 && ip link set others up
+         ip link set others1 up && ip route add 10.32.0.5 dev here
+         ip route add 10.32.0.64/26 dev others
+         echo 1 >/proc/sys/net/ipv4/ip_forward
+         echo {UNKNOWN_MEDIUM} >/proc/sys/net/ipv4/conf/others/medium_id",
+        far.name
+    ));
+    far.sh("ip addr add 10.33.0.1/12 dev eth0 && ip link set eth0 up");
+    let before =
+        Predecessor { bridge: "weave".into(), tunnels: "vethwe-".into(), subnet_len: None };
+    node.run(|| before.answer_for_pods()).unwrap();
+    let neighbours = far.sh("for ip in 10.32.0.5 10.32.0.70; do ping -c1 -W1 $ip; done; ip neigh");
+    assert!(neighbours.contains("10.32.0.5 dev eth0 lladdr"), "{neighbours}");
+    assert!(!neighbours.contains("10.32.0.70 dev eth0 lladdr"), "{neighbours}");
+}
+
+#[test]
+fn who_comes_by_a_node_port_stays_connected() {
+    let (node, outside) = (Ns::new("port"), Ns::new("out"));
+    node.sh(&format!(
+        "ip link add cni0 type bridge && ip addr add 10.244.1.1/24 dev cni0 && ip link set cni0 up
+         ip link add eth0 type veth peer name eth0 netns {} && ip link set eth0 up
+         ip addr add 192.0.2.1/24 dev eth0; echo 1 >/proc/sys/net/ipv4/ip_forward
+         iptables-nft -t nat -A PREROUTING -p tcp --dport 30080 -j DNAT --to 10.244.1.10:80
+         iptables-nft -t nat -A POSTROUTING -p tcp --dport 80 -j MASQUERADE --random-fully",
+        outside.name
+    ));
+    outside.sh("ip link set eth0 up && ip addr add 192.0.2.2/24 dev eth0");
+    let (inside, pod) = pod(&node, "a", "10.244.1.10");
+    let listener = inside.run(|| TcpListener::bind("10.244.1.10:80")).unwrap();
+    let mut all = Vec::new();
+    for back in [false, true] {
+        let client = outside.run(|| TcpStream::connect("192.0.2.1:30080")).unwrap();
+        client.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+        all.push((client, listener.accept().unwrap().0));
+        let pods = std::slice::from_ref(&pod);
+        node.run(|| if back { give_back("n1", pods) } else { adopt("n1", pods, &flannel()) })
+            .unwrap();
+        for (client, server) in &mut all {
+            client.write_all(b"there").unwrap();
+            server.read_exact(&mut [0; 5]).unwrap();
+            server.write_all(b"back").unwrap();
+            client.read_exact(&mut [0; 4]).unwrap();
+        }
+    }
+}
+
+#[test]
+fn routes_without_a_tunnel_go_too() {
+    let node = Ns::new("direct");
+    node.sh("ip link add eth0 type veth peer name far && ip link set eth0 up && ip link set far up
+         ip addr add 192.0.2.1/24 dev eth0 && ip route add 10.244.2.0/24 via 192.0.2.2
+         ip route add 10.9.0.0/24 via 192.0.2.2");
+    let ranges = ["10.244.0.0/16".parse().unwrap()];
+    node.run(|| remove_direct_routes(&ranges, 24)).unwrap();
+    let left = node.sh("ip route");
+    assert!(!left.contains("10.244.2.0") && left.contains("10.9.0.0"), "{left}");
+}
+
+#[test]
+fn flannel_leaves_no_rule() {
+    let node = Ns::new("rules");
+    let before = flannel();
+    node.run(|| remove_predecessor(&before)).unwrap();
+    // As its agent has them today; the two last are of an old one.
+    node.sh("iptables-nft -t filter -N FLANNEL-FWD && iptables-nft -t nat -N FLANNEL-POSTRTG
+         iptables-nft -A FORWARD -m comment --comment 'flanneld forward' -j FLANNEL-FWD
+         iptables-nft -A FLANNEL-FWD -s 10.244.0.0/16 -m comment --comment 'flanneld forward' -j ACCEPT
+         iptables-nft -t nat -A POSTROUTING -m comment --comment 'flanneld masq' -j FLANNEL-POSTRTG
+         iptables-nft -t nat -A FLANNEL-POSTRTG -s 10.244.0.0/16 -j MASQUERADE
+         iptables-nft -A FORWARD -d 10.244.0.0/16 -m comment --comment 'flanneld forward' -j ACCEPT
+         iptables-nft -t nat -A POSTROUTING -s 10.1.0.0/16 -m comment --comment other -j MASQUERADE
+         nft add table ip flannel-ipv4");
+    node.run(|| remove_predecessor(&before)).unwrap();
+    let left = node.sh("iptables-nft -S; iptables-nft -t nat -S; nft list tables");
+    assert!(!left.to_lowercase().contains("flannel") && left.contains("--comment other"), "{left}");
+}
+
+/// As its agent and its policy controller have them, in a part.
+#[test]
+fn weave_net_leaves_no_rule() {
+    let node = Ns::new("rules");
+    node.sh("
+        for c in WEAVE-NPC WEAVE-NPC-DEFAULT WEAVE-NPC-EGRESS WEAVE-CANARY; do iptables-nft -N $c; done
+        iptables-nft -t nat -N WEAVE && iptables-nft -t mangle -N WEAVE-CANARY
+        iptables-nft -A INPUT -d 127.0.0.1/32 -p tcp --dport 6784 -m addrtype ! --src-type LOCAL \
+            -m comment --comment 'Block non-local access to Weave Net control port' -j DROP
+        iptables-nft -A INPUT -i weave -j WEAVE-NPC-EGRESS
+        iptables-nft -A FORWARD -o weave -m comment --comment 'NOTE: this must go before' -j WEAVE-NPC
+        iptables-nft -A FORWARD -o weave -j DROP
+        iptables-nft -A FORWARD -i weave ! -o weave -j ACCEPT
+        iptables-nft -A WEAVE-NPC -m state --state NEW -j WEAVE-NPC-DEFAULT
+        iptables-nft -t nat -A POSTROUTING -j WEAVE
+        iptables-nft -t nat -A WEAVE ! -s 10.32.0.0/12 -d 10.32.0.0/12 -j MASQUERADE
+        iptables-nft -A FORWARD -i weave+ -m comment --comment 'not weave' -j ACCEPT
+        iptables-nft -A FORWARD -i eth0 -m comment --comment weave -j ACCEPT");
+    let weave = Predecessor { bridge: "weave".into(), tunnels: "vethwe-".into(), subnet_len: None };
+    node.run(|| remove_predecessor(&weave)).unwrap();
+    let left = node.sh("iptables-nft -S; iptables-nft -t nat -S; iptables-nft -t mangle -S");
+    let rules: Vec<&str> = left.lines().filter(|line| !line.starts_with("-P")).collect();
+    assert!(rules.len() == 2 && rules.iter().all(|rule| rule.contains("--comment")), "{left}");
 }
 
 #[test]
@@ -88,8 +213,11 @@ fn pods_change_over_and_back_and_hardly_lose_a_packet() {
         let at = said.find(" received").unwrap();
         said[..at].rsplit(' ').next().unwrap().parse().unwrap()
     };
-    let on_bridge = || node.run(|| bridge_named("cni0")).unwrap().unwrap().ports;
-    assert_eq!(on_bridge().len(), 2);
+    let before = flannel();
+    let on_bridge = || node.run(|| before.find()).unwrap().unwrap().ports;
+    let macs = node.run(|| macs_behind(&on_bridge())).unwrap();
+    let known = |pod: &Alias| pod.origin.as_ref().map(|it| (it.host_ifname.clone(), it.mac));
+    assert_eq!(macs, pods.iter().filter_map(known).collect());
     for back in [false, true] {
         let pings =
             [pinger(&a, "10.244.1.11"), pinger(&b, "10.244.1.10"), pinger(&a, "10.244.1.1")];
@@ -97,9 +225,9 @@ fn pods_change_over_and_back_and_hardly_lose_a_packet() {
         if back {
             node.run(|| give_back("n1", &pods)).unwrap();
         } else {
-            node.run(|| adopt("n1", &pods)).unwrap();
+            node.run(|| adopt("n1", &pods, &before)).unwrap();
             // Once more finds nothing to do.
-            node.run(|| adopt("n1", &pods)).unwrap();
+            node.run(|| adopt("n1", &pods, &before)).unwrap();
         }
         assert_eq!(on_bridge().len(), if back { 2 } else { 0 });
         for ping in pings {
@@ -112,5 +240,6 @@ fn pods_change_over_and_back_and_hardly_lose_a_packet() {
         b.sh("ip neigh flush all");
         reach();
     }
-    assert!(node.run(|| bridge_named("none")).unwrap().is_none());
+    let none = Predecessor { bridge: "none".into(), ..before };
+    assert!(node.run(|| none.find()).unwrap().is_none());
 }

@@ -4,8 +4,7 @@ use std::fmt::Write;
 
 use crate::events::route_matters;
 use weft_netlink::events::{Events, Source};
-use weft_testkit::Ns;
-use weft_testkit::TempDir;
+use weft_testkit::{Ns, TempDir};
 
 /// Something was told that concerns these devices.
 fn told(events: &mut Events, own: &[u32], devices: &[u32]) -> bool {

@@ -1,6 +1,7 @@
 //! Others' chains that drop, and lost notifications.
 
 use super::ns::Start as _;
+use weft_proto::api::Reason;
 use weft_proto::id::NodeId;
 
 use super::node::{intent, node};
@@ -229,12 +230,12 @@ fn wait_for_look(ns: &Ns, handle: &DataplaneHandle) {
 }
 
 fn told(handle: &DataplaneHandle) -> Vec<String> {
-    told_as("ForwardDrop", handle)
+    told_as(&Reason::ForwardDrop, handle)
 }
 
-fn told_as(reason: &str, handle: &DataplaneHandle) -> Vec<String> {
+fn told_as(reason: &Reason, handle: &DataplaneHandle) -> Vec<String> {
     let of = |c: weft_proto::api::Condition| {
-        (c.reason == reason).then(|| format!("{}\n{}", c.message, c.hint))
+        (c.reason == *reason).then(|| format!("{}\n{}", c.message, c.hint))
     };
     handle.conditions().into_iter().filter_map(of).collect()
 }
@@ -348,7 +349,7 @@ fn rules_that_another_network_has_left_are_told() {
         ));
     }
     let handle = start(&ns);
-    let told = || told_as("OtherNetwork", &handle);
+    let told = || told_as(&Reason::OtherNetwork, &handle);
     // Nothing of ours is in the other chain.
     eventually("told", || told().len() == 2 * tools.len());
     for tool in &tools {

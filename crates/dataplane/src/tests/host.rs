@@ -11,6 +11,7 @@ use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrIn6, sendto, setsockopt,
     socket, sockopt,
 };
+use weft_proto::Family;
 use weft_proto::api::PortMapping;
 use weft_proto::id::NodeId;
 use weft_proto::names::OVERHEAD4;
@@ -21,8 +22,7 @@ use crate::facts::{cut_off, lasting, mtu, overhead, steady, underlay};
 use crate::model::{Kind, Link, Observed};
 use crate::{DataplaneConfig, DataplaneHandle};
 use weft_proto::settings::EncryptionMode;
-use weft_testkit::TempDir;
-use weft_testkit::{Ns, eventually};
+use weft_testkit::{Ns, TempDir, eventually};
 
 #[test]
 fn an_address_on_no_wire_has_the_mtu_of_the_wires() {
@@ -36,7 +36,7 @@ fn an_address_on_no_wire_has_the_mtu_of_the_wires() {
     let found = |seen: &Observed, dev: &str| mtu(seen, Some(dev), OVERHEAD4, None).value;
     assert_eq!(found(&seen, "lo"), 1450, "no way out is known");
     for dev in ["eth0", "eth1"] {
-        seen.host.defaults.push((false, 0, dev.to_owned(), None));
+        seen.host.defaults.push((Family::V4, 0, dev.to_owned(), None));
     }
     assert_eq!(["lo", "dummy0", "eth0"].map(|dev| found(&seen, dev)), [1430, 1430, 8950]);
 }
@@ -46,12 +46,12 @@ fn encryption_takes_its_share_of_every_packet() {
     let mut seen = Observed::default();
     let link = Link { mtu: 1500, ..super::pure::link(Kind::Other(String::new())) };
     seen.links.insert("eth0".to_owned(), link);
-    for (ipv6, mode, source) in [
-        (false, EncryptionMode::Off, "eth0 (1500) - 50"),
-        (false, EncryptionMode::Prefer, "eth0 (1500) - 110"),
-        (true, EncryptionMode::Require, "eth0 (1500) - 150"),
+    for (family, mode, source) in [
+        (Family::V4, EncryptionMode::Off, "eth0 (1500) - 50"),
+        (Family::V4, EncryptionMode::Prefer, "eth0 (1500) - 110"),
+        (Family::V6, EncryptionMode::Require, "eth0 (1500) - 150"),
     ] {
-        assert_eq!(mtu(&seen, Some("eth0"), overhead(ipv6, mode), None).source, source);
+        assert_eq!(mtu(&seen, Some("eth0"), overhead(family, mode), None).source, source);
     }
 }
 
@@ -83,7 +83,7 @@ fn an_address_is_cut_off_when_no_wire_of_it_can_send() {
     let alone = ["10.9.0.1: eth0 has no carrier", "198.51.100.1: bond0.7 is down"];
     assert_eq!(found(&seen), alone, "of the first, no way out is known");
     for dev in ["eth0", "eth1"] {
-        seen.host.defaults.push((false, 0, dev.to_owned(), None));
+        seen.host.defaults.push((Family::V4, 0, dev.to_owned(), None));
     }
     assert_eq!(found(&seen), alone, "one wire is enough");
     seen.links.get_mut("eth1").unwrap().carrier = false;
@@ -116,7 +116,7 @@ fn the_address_of_a_dummy_that_is_up_is_the_nodes() {
         seen.host.addrs.push((dev.to_owned(), address.parse().unwrap(), true));
     }
     for dev in ["eth0", "eth1"] {
-        seen.host.defaults.push((false, 0, dev.to_owned(), None));
+        seen.host.defaults.push((Family::V4, 0, dev.to_owned(), None));
     }
     let own = ("dummy0".to_owned(), "192.0.2.1/32".parse().unwrap());
     assert_eq!(steady(&seen, &[]), [own]);
@@ -145,7 +145,7 @@ fn an_address_on_no_wire_is_taken_only_if_it_is_the_only_one() {
         seen.host.addrs.extend(on_lo.iter().map(|net| of("lo", net)));
         for (dev, net) in [("eth0", "10.9.0.1/31"), ("eth1", "10.9.1.1/31")] {
             seen.host.addrs.push(of(dev, net));
-            seen.host.defaults.push((false, 0, dev.to_owned(), None));
+            seen.host.defaults.push((Family::V4, 0, dev.to_owned(), None));
         }
         steady(&seen, &[]).remove(0).1.addr().to_string()
     };

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use weft_proto::api::Health;
+use weft_proto::api::{Health, Reason};
 use weft_proto::id::NodeId;
 use weft_proto::names::NFT_TABLE;
 
@@ -253,10 +253,10 @@ fn foreign_objects_are_conditions() {
     settle(&handle, &intent());
     let reasons: Vec<_> = handle.conditions().into_iter().map(|c| c.reason).collect();
     println!("{:?}", handle.conditions());
-    let bridge = handle.conditions().into_iter().find(|c| c.reason == "ForeignDevice");
+    let bridge = handle.conditions().into_iter().find(|c| c.reason == Reason::ForeignDevice);
     assert_eq!(bridge.map(|c| c.health), Some(Health::Broken), "no pod can start");
-    assert!(reasons.iter().any(|r| r == "KernelRefused"), "{reasons:?}");
-    assert!(reasons.iter().any(|r| r == "RouteOverlap"), "{reasons:?}");
+    assert!(reasons.contains(&Reason::KernelRefused), "{reasons:?}");
+    assert!(reasons.contains(&Reason::RouteOverlap), "{reasons:?}");
     assert!(ns.sh("ip route").contains("10.32.2.0/26 via 192.0.2.9"));
     assert_eq!(handle.mtu(), 1350);
     let found = ns.run(|| overlaps(&["10.32.0.0/12".parse().unwrap()], None).unwrap());
@@ -286,7 +286,7 @@ fn a_small_mtu_is_in_the_way_of_ipv6_only() {
     assert_eq!((handle.mtu(), handle.conditions()), (1230, Vec::new()));
     settle(&handle, &both);
     let told = handle.conditions();
-    assert!(told.iter().any(|c| c.reason == "MtuTooSmall"), "{told:?}");
+    assert!(told.iter().any(|c| c.reason == Reason::MtuTooSmall), "{told:?}");
 }
 
 /// As the CIS benchmark wants it: devices that come later forward nothing.
@@ -319,7 +319,7 @@ fn a_refusal_is_told_until_it_has_passed() {
     let owner = ns.run(seize_rules);
     eventually("refused", || {
         let told = handle.conditions();
-        told.iter().any(|c| c.reason == "KernelRefused" && c.health == Health::Broken)
+        told.iter().any(|c| c.reason == Reason::KernelRefused && c.health == Health::Broken)
     });
     assert!(!handle.status().in_sync);
     drop(owner);

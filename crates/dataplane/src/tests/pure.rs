@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv4Net};
 use proptest::prelude::*;
+use weft_proto::Family;
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::id::NodeId;
 use weft_proto::names::{BRIDGE, VXLAN, pod_mac};
@@ -17,10 +18,11 @@ use crate::desired::{
 use crate::facts::{accept_ra, overlaps, rp_filter};
 use crate::intent::{Intent, PeerIntent, PodIntent};
 use crate::model::{
-    HostFacts, HostRoute, Kind, Link, Nexthop, Observed, Op, PodRoute, Route, StrayDefault, Target,
+    DhcpDefault, HostFacts, HostRoute, Kind, Link, Nexthop, Observed, Op, PodRoute, Route, Target,
     Via,
 };
 use crate::plan::plan;
+use weft_netlink::devconf::Conf;
 
 pub(crate) fn facts(direct: bool) -> NodeFacts {
     NodeFacts {
@@ -85,8 +87,7 @@ fn kernel(intent: &Intent, other: &Intent, noise: u64) -> Observed {
             let link = Link {
                 up: !bit(8 + n) || bit(14 + n),
                 has_master: bit(32 + n),
-                rp_filter: bit(48 + n),
-                accepts_ra: bit(40 + n),
+                conf: Conf { rp_filter: bit(48 + n), accepts_ra: bit(40 + n), ..Conf::default() },
                 ..veth()
             };
             out.links.insert(pod.host_ifname.clone(), link);
@@ -117,7 +118,9 @@ fn kernel(intent: &Intent, other: &Intent, noise: u64) -> Observed {
     }
     if bit(28) {
         let via = Via::Tunnel { dst: Ipv4Addr::LOCALHOST.into() };
-        out.nexthops.values_mut().for_each(|n| *n = Nexthop { ipv6: false, via: via.clone() });
+        out.nexthops
+            .values_mut()
+            .for_each(|n| *n = Nexthop { family: Family::V4, via: via.clone() });
         out.routes.values_mut().for_each(|r| *r = Route { to: Target::Unknown, src: None });
     }
     if bit(29) {
@@ -139,11 +142,7 @@ pub(crate) fn link(kind: Kind) -> Link {
         alias: None,
         has_master: false,
         group: 0,
-        forwards: false,
-        local_net: false,
-        ignores_arp: false,
-        rp_filter: false,
-        accepts_ra: false,
+        conf: Conf::default(),
     }
 }
 
@@ -342,9 +341,9 @@ fn a_new_own_address_is_in_use_before_the_old_one_goes() {
 #[test]
 fn what_a_client_of_dhcp_does_to_a_pods_device_is_undone() {
     let (mut intent, host, mut kernel) = one_pod();
-    kernel.strays.insert((host.clone(), "169.254.33.3/16".parse().unwrap()));
-    let stray = StrayDefault { dev: host.clone(), ipv6: false, metric: 205 };
-    kernel.host.strays.insert(stray);
+    kernel.dhcp_addrs.insert((host.clone(), "169.254.33.3/16".parse().unwrap()));
+    let route = DhcpDefault { dev: host.clone(), family: Family::V4, metric: 205 };
+    kernel.host.dhcp_defaults.insert(route);
     let expected = [
         format!("delete default route from {host}"),
         format!("add address 127.117.0.1 to {host}"),
@@ -392,13 +391,16 @@ fn pods_leave_the_bridge_one_after_another() {
 #[test]
 fn no_pod_becomes_the_nodes_router_or_has_its_packets_looked_up() {
     let (intent, host, mut kernel) = one_pod();
-    kernel.links.values_mut().for_each(|link| (link.accepts_ra, link.rp_filter) = (true, true));
+    kernel
+        .links
+        .values_mut()
+        .for_each(|link| (link.conf.accepts_ra, link.conf.rp_filter) = (true, true));
     let last = [accept_ra(&host), rp_filter(&host)];
     let last = last.map(|path| Op::SetSysctl(path, "0".to_owned()));
     assert!(last.iter().all(Op::is_last_touch));
     assert_eq!(done(&intent, &mut kernel), last.map(|op| op.to_string()));
     let link = &kernel.links[&host];
-    assert_eq!((link.accepts_ra, link.rp_filter), (false, false));
+    assert_eq!((link.conf.accepts_ra, link.conf.rp_filter), (false, false));
 }
 
 /// The kernel does it for all devices at once.
@@ -406,7 +408,7 @@ fn no_pod_becomes_the_nodes_router_or_has_its_packets_looked_up() {
 fn who_stops_forwarding_gives_no_work_for_each_pod() {
     let (intent, _, mut kernel) = one_pod();
     kernel.apply(&Op::SetSysctl("net/ipv4/ip_forward".to_owned(), "0".to_owned()));
-    assert!(kernel.links.values().all(|link| !link.forwards));
+    assert!(kernel.links.values().all(|link| !link.conf.forwards));
     assert_eq!(done(&intent, &mut kernel), ["write 1 to /proc/sys/net/ipv4/ip_forward"]);
     assert_eq!(done(&intent, &mut kernel), Vec::<String>::new());
 }

@@ -4,13 +4,13 @@ use super::ns::Start as _;
 use std::fmt::Write;
 use std::process::{Child, Command, Stdio};
 
+use weft_proto::api::Reason;
 use weft_proto::id::NodeId;
 
 use super::node::{intent, node};
 use super::ns::{attach, pod, settle, stop};
 use crate::DataplaneConfig;
-use weft_testkit::TempDir;
-use weft_testkit::{Ns, eventually};
+use weft_testkit::{Ns, TempDir, eventually};
 
 fn config() -> DataplaneConfig {
     DataplaneConfig::new("n1", NodeId([1; 16]))
@@ -82,7 +82,7 @@ fn a_tunnel_that_somebody_deletes_is_no_refusal() {
             "ip addr add 203.0.113.{pause}/32 dev lo; sleep 0.0{pause:02};
                         ip link del weft-vx 2>/dev/null; true"
         ));
-        let refused = |c: &weft_proto::api::Condition| c.reason == "KernelRefused";
+        let refused = |c: &weft_proto::api::Condition| c.reason == Reason::KernelRefused;
         let told = handle.conditions();
         assert!(!told.iter().any(refused), "{told:?}");
     }
@@ -98,7 +98,7 @@ fn what_cannot_be_done_counts_as_no_repair() {
     ns.sh("ip link add vx9 type vxlan external dstport 6784 && ip link set vx9 up");
     let handle = ns.start(config());
     settle(&handle, &intent());
-    let refused = || handle.conditions().iter().any(|c| c.reason == "KernelRefused");
+    let refused = || handle.conditions().iter().any(|c| c.reason == Reason::KernelRefused);
     eventually("refused", refused);
     eventually("the bridge is there", || ns.try_sh("ip addr show weft | grep -q 10.32.0.1").0);
     let repairs = handle.status().repairs;
@@ -110,7 +110,7 @@ fn what_cannot_be_done_counts_as_no_repair() {
         });
     }
     let told = handle.conditions();
-    assert!(told.iter().all(|c| c.reason != "KernelFight"), "{told:?}");
+    assert!(told.iter().all(|c| c.reason != Reason::KernelFight), "{told:?}");
     assert_eq!(handle.status().repairs, repairs);
 }
 

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use nix::libc::{EADDRINUSE, EAFNOSUPPORT, ENOENT, EOPNOTSUPP};
 use nix::poll::{PollFd, PollFlags};
 use tokio::sync::watch;
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::id::NodeId;
 use weft_proto::names::WIREGUARD;
 
@@ -331,7 +331,7 @@ fn trouble(
     };
     let health =
         if config.mode == EncryptionMode::Require { Health::Broken } else { Health::Degraded };
-    Some(Condition::new(health, "NoEncryption", message, hint))
+    Some(Condition::new(health, Reason::NoEncryption, message, hint))
 }
 
 fn hint(error: &OpError, port: u16) -> String {
@@ -357,6 +357,8 @@ fn hint(error: &OpError, port: u16) -> String {
 
 #[cfg(test)]
 mod tests {
+    use weft_proto::Family;
+
     use weft_proto::names::{ENCRYPTION_PORT, VXLAN_PORT};
 
     use super::*;
@@ -401,7 +403,7 @@ mod tests {
         let taken = told(EncryptionMode::Require, Op::SetLink(1440), EADDRINUSE);
         assert!(taken.hint.contains("UDP port 6786"), "{}", taken.hint);
         assert_eq!(taken.health, Health::Broken);
-        let rule = Rule { ipv6: false, priority: 117, table: 6784, port: VXLAN_PORT };
+        let rule = Rule { family: Family::V4, priority: 117, table: 6784, port: VXLAN_PORT };
         let unruled = told(EncryptionMode::Require, Op::AddRule(rule), EOPNOTSUPP);
         assert!(unruled.hint.contains("CONFIG_IP_MULTIPLE_TABLES"), "{}", unruled.hint);
         let foreign =
@@ -419,7 +421,7 @@ mod tests {
         handle.want(Wanted { mtu: 1440, ..Wanted::default() });
         eventually("a key, or a reason", || {
             let told = handle.told();
-            told.key.is_some() != told.conditions.iter().any(|c| c.reason == "NoEncryption")
+            told.key.is_some() != told.conditions.iter().any(|c| c.reason == Reason::NoEncryption)
         });
         let mut told = handle.told.clone();
         drop(handle);

@@ -13,22 +13,22 @@ use nix::libc::{
     RTM_DELROUTE, RTM_DELRULE, RTM_GETADDR, RTM_GETROUTE, RTM_GETRULE, RTM_NEWADDR, RTM_NEWLINK,
     RTM_NEWROUTE, RTM_NEWRULE, RTM_SETLINK, RTN_UNICAST,
 };
+use weft_proto::Family;
 use weft_proto::names::{ENCRYPTION_TABLE, RT_PROTOCOL, WIREGUARD};
 
 use super::model::{Device, Observed, Op, Part, RP_FILTER_ALL, Rule, disable_ipv6, rp_filter};
 use crate::model::Kind;
 use crate::wireguard::device::{PEERS, WireGuard};
-use weft_netlink::UDP;
 use weft_netlink::codec::{
     AF_INET, AF_INET6, F_ACK, F_CREATE, F_EXCL, F_REPLACE, FRA_IIFNAME, FRA_PRIORITY, FRA_PROTOCOL,
     FRA_TABLE, Writer, attr, ip, text, u16_at, u32_at,
 };
 use weft_netlink::devconf::link_header;
 use weft_netlink::socket::{Refused, Requests};
+use weft_netlink::{UDP, sysctl};
 
 use crate::{BATCH, batch, link_named, route_header};
 use weft_netlink::lists::retried;
-use weft_netlink::sysctl;
 
 const IFLA_IFNAME: u16 = 3;
 const IFLA_MTU: u16 = 4;
@@ -90,9 +90,9 @@ impl Kernel {
                 out.foreign = Some(format!("{:?}", link.kind));
             }
         }
-        for family in [AF_INET, AF_INET6] {
+        for family in Family::ALL {
             let routes = |w: &mut Writer| {
-                w.raw(&[family, 0, 0, 0, 0, RT_PROTOCOL, 0, 0, 0, 0, 0, 0]);
+                w.raw(&[family.number(), 0, 0, 0, 0, RT_PROTOCOL, 0, 0, 0, 0, 0, 0]);
                 w.attr_u32(RTA_TABLE, ENCRYPTION_TABLE);
             };
             self.route.dump(RTM_GETROUTE, routes, |_, payload| {
@@ -102,12 +102,12 @@ impl Kernel {
                     *known = known.or(src);
                 }
             })?;
-            let rules = |w: &mut Writer| w.raw(&[family, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
+            let rules = |w: &mut Writer| w.raw(&[family.number(), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
             let found = self.route.dump(RTM_GETRULE, rules, |_, payload| {
                 if let Some(rule) = parse_rule(payload) {
                     out.rules.insert(rule);
                 } else if let Some(priority) = parse_priority(payload) {
-                    let first = out.others.entry(family == AF_INET6).or_insert(priority);
+                    let first = out.others.entry(family).or_insert(priority);
                     *first = priority.min(*first);
                 }
             });
@@ -234,8 +234,7 @@ fn write(w: &mut Writer, seq: u32, op: &Op, index: u32) {
 
 /// `struct fib_rule_hdr`, and what the rule is for.
 fn write_rule(w: &mut Writer, rule: &Rule) {
-    let family = if rule.ipv6 { AF_INET6 } else { AF_INET };
-    w.raw(&[family, 0, 0, 0, 0, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0]);
+    w.raw(&[rule.family.number(), 0, 0, 0, 0, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0]);
     w.attr_u32(FRA_PRIORITY, rule.priority);
     w.attr_u32(FRA_TABLE, rule.table);
     w.attr_u8(FRA_PROTOCOL, RT_PROTOCOL);
@@ -265,7 +264,7 @@ fn parse_rule(payload: &[u8]) -> Option<Rule> {
         && attr(body, FRA_IP_PROTO) == Some(&[UDP])
         && port(0) == port(2);
     Some(Rule {
-        ipv6: payload.first() == Some(&AF_INET6),
+        family: Family::from_flag(payload.first() == Some(&AF_INET6)),
         priority: number(FRA_PRIORITY),
         table: number(FRA_TABLE),
         port: port(0).filter(|_| usual).unwrap_or_default(),
@@ -302,9 +301,9 @@ mod tests {
     use weft_netlink::codec::messages;
     use weft_testkit::Ns;
 
-    fn rule(ipv6: bool) -> Rule {
+    fn rule(family: Family) -> Rule {
         let (priority, table) = (ENCRYPTION_RULE, ENCRYPTION_TABLE);
-        Rule { ipv6, priority, table, port: VXLAN_PORT }
+        Rule { family, priority, table, port: VXLAN_PORT }
     }
 
     #[test]
@@ -316,14 +315,14 @@ mod tests {
             change(&mut payload);
             parse_rule(&payload)
         };
-        for ipv6 in [false, true] {
-            assert_eq!(found(rule(ipv6), |_| {}), Some(rule(ipv6)));
+        for family in Family::ALL {
+            assert_eq!(found(rule(family), |_| {}), Some(rule(family)));
         }
-        let other = Rule { port: 0, ..rule(true) };
-        assert_eq!(found(rule(true), |payload| payload[7] = 6), Some(other), "a blackhole");
+        let other = Rule { port: 0, ..rule(Family::V6) };
+        assert_eq!(found(rule(Family::V6), |payload| payload[7] = 6), Some(other), "a blackhole");
         assert_eq!(found(other, |_| {}), Some(other));
-        assert_eq!(found(rule(true), |payload| payload.truncate(20)), None);
-        let main = Rule { table: RT_TABLE_MAIN.into(), ..rule(false) };
+        assert_eq!(found(rule(Family::V6), |payload| payload.truncate(20)), None);
+        let main = Rule { table: RT_TABLE_MAIN.into(), ..rule(Family::V4) };
         assert_eq!(found(main, |_| {}), None, "the data plane's");
     }
 
@@ -338,7 +337,7 @@ mod tests {
         let address = |text: &str| text.parse::<IpAddr>().unwrap();
         let routes: BTreeMap<IpNet, Option<IpAddr>> =
             ways.iter().map(|(to, from)| (address(to).into(), Some(address(from)))).collect();
-        let rules = BTreeSet::from([rule(false), rule(true)]);
+        let rules = BTreeSet::from([rule(Family::V4), rule(Family::V6)]);
         let mut kernel = node.run(|| {
             let mut kernel = Kernel::open([0; 32]).unwrap();
             let mut ops: Vec<Op> = rules.iter().map(|rule| Op::AddRule(*rule)).collect();
@@ -367,7 +366,7 @@ mod tests {
         node.sh("ip rule add to 192.0.2.0/24 table main");
         node.run(|| {
             let found = kernel.observe().unwrap();
-            let first = [(false, ENCRYPTION_RULE - 1), (true, 32_766)];
+            let first = [(Family::V4, ENCRYPTION_RULE - 1), (Family::V6, 32_766)];
             assert_eq!(found.others, BTreeMap::from(first));
             let errors = kernel.apply(&removal(&found));
             assert!(errors.is_empty(), "{errors:?}");

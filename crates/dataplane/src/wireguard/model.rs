@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
+use weft_proto::Family;
 use weft_proto::names::WIREGUARD;
 
 /// Public key of a node's WireGuard.
@@ -59,8 +60,8 @@ pub(crate) struct Device {
 /// A routing rule: what this node sends to a UDP port goes by a table of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rule {
-    /// For IPv6, else for IPv4.
-    pub ipv6: bool,
+    /// What it is for.
+    pub family: Family,
     /// The smallest comes first.
     pub priority: u32,
     /// Routing table.
@@ -81,9 +82,9 @@ pub(crate) struct Observed {
     pub routes: BTreeMap<IpNet, Option<IpAddr>>,
     /// Our routing rules.
     pub rules: BTreeSet<Rule>,
-    /// Priority of the first rule of others, by family (true: IPv6). The one for this machine's own
+    /// Priority of the first rule of others, by family. The one for this machine's own
     /// addresses does not count.
-    pub others: BTreeMap<bool, u32>,
+    pub others: BTreeMap<Family, u32>,
     /// The parameters of interest that exist.
     pub sysctls: BTreeMap<String, String>,
 }
@@ -174,7 +175,6 @@ impl Op {
 
 impl std::fmt::Display for Op {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let family = |rule: &Rule| if rule.ipv6 { "IPv6" } else { "IPv4" };
         match self {
             Self::AddDevice => write!(f, "create link {WIREGUARD}"),
             Self::DelDevice => write!(f, "delete link {WIREGUARD}"),
@@ -186,8 +186,8 @@ impl std::fmt::Display for Op {
             Self::SetPeer(_, change) => write!(f, "set peer {} of {WIREGUARD}", change.underlay),
             Self::DelRoute(net) => write!(f, "delete route {net} dev {WIREGUARD}"),
             Self::SetRoute(net, _) => write!(f, "set route {net} dev {WIREGUARD}"),
-            Self::DelRule(rule) => write!(f, "delete {} rule {}", family(rule), rule.priority),
-            Self::AddRule(rule) => write!(f, "add {} rule {}", family(rule), rule.priority),
+            Self::DelRule(rule) => write!(f, "delete {} rule {}", rule.family, rule.priority),
+            Self::AddRule(rule) => write!(f, "add {} rule {}", rule.family, rule.priority),
         }
     }
 }

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
+use weft_proto::Family;
 use weft_proto::id::NodeId;
 use weft_proto::names::{ENCRYPTION_RULE, ENCRYPTION_TABLE, fnv64};
 
@@ -117,10 +118,10 @@ fn silence(observed: &Observed) -> impl Iterator<Item = Op> {
 /// go in the clear all the same.
 pub(crate) fn live(wanted: &Wanted, observed: &Observed, now: u64, used: bool) -> BTreeSet<NodeId> {
     let Some(device) = &observed.device else { return BTreeSet::new() };
-    let ruled = |ipv6: bool| observed.rules.iter().any(|rule| rule.ipv6 == ipv6);
+    let ruled = |family| observed.rules.iter().any(|rule| rule.family == family);
     let works = |peer: &Peer| {
         let (net, seen) = (IpNet::from(peer.underlay), device.peers.get(&peer.key));
-        let led = observed.routes.contains_key(&net) && ruled(peer.underlay.is_ipv6());
+        let led = observed.routes.contains_key(&net) && ruled(Family::of(peer.underlay));
         seen.is_some_and(|seen| seen.is_live(now) && seen.allowed.contains(&net)) && led == used
     };
     wanted.peers.iter().filter(|(_, peer)| works(peer)).map(|(node, _)| *node).collect()
@@ -274,19 +275,19 @@ fn set_peers(settling: bool, peers: &Peers<'_>, device: &Device, now: u64, ops: 
 }
 
 fn set_rules(port: u16, settling: bool, ipv6: bool, observed: &Observed, ops: &mut Vec<Op>) {
-    let rule = |ipv6| {
+    let rule = |family| {
         // What comes before ours may lead packets past the tunnels. And a rule that is made without
         // a number, as by wg-quick, comes before all others.
         let before = |first: &u32| first.saturating_sub(1).clamp(1, ENCRYPTION_RULE);
-        let priority = observed.others.get(&ipv6).map_or(ENCRYPTION_RULE, before);
-        Rule { ipv6, priority, table: ENCRYPTION_TABLE, port }
+        let priority = observed.others.get(&family).map_or(ENCRYPTION_RULE, before);
+        Rule { family, priority, table: ENCRYPTION_TABLE, port }
     };
-    let mut rules = BTreeSet::from([rule(false)]);
+    let mut rules = BTreeSet::from([rule(Family::V4)]);
     if ipv6 {
-        rules.insert(rule(true));
+        rules.insert(rule(Family::V6));
     }
     ops.extend(rules.difference(&observed.rules).map(|rule| Op::AddRule(*rule)));
-    let replaced = |old: &&Rule| !settling || rules.iter().any(|rule| rule.ipv6 == old.ipv6);
+    let replaced = |old: &&Rule| !settling || rules.iter().any(|rule| rule.family == old.family);
     let stale = observed.rules.difference(&rules).filter(replaced);
     ops.extend(stale.map(|rule| Op::DelRule(*rule)));
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use proptest::prelude::*;
+use weft_proto::Family;
 use weft_proto::id::NodeId;
 use weft_proto::names::{ENCRYPTION_PORT, ENCRYPTION_RULE, VXLAN_PORT};
 
@@ -75,22 +76,21 @@ fn config(mode: EncryptionMode) -> Config {
     Config { mode, secret: [0; 32], port: ENCRYPTION_PORT, vxlan_port: VXLAN_PORT }
 }
 
-fn underlay(host: u8, ipv6: bool) -> IpAddr {
-    if ipv6 {
-        Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, host.into()).into()
-    } else {
-        Ipv4Addr::new(192, 0, 2, host).into()
+fn underlay(host: u8, family: Family) -> IpAddr {
+    match family {
+        Family::V4 => Ipv4Addr::new(192, 0, 2, host).into(),
+        Family::V6 => Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, host.into()).into(),
     }
 }
 
 /// This node is host 1.
 fn wanted(hosts: &[u8]) -> Wanted {
     let peer = |host: &u8| {
-        let underlay = underlay(*host, false);
+        let underlay = underlay(*host, Family::V4);
         let (key, port) = ([*host; 32], ENCRYPTION_PORT);
         (NodeId([*host; 16]), Peer { underlay, key, port, fallback: false })
     };
-    let own = vec![underlay(1, true), underlay(1, false)];
+    let own = vec![underlay(1, Family::V6), underlay(1, Family::V4)];
     Wanted { peers: hosts.iter().map(peer).collect(), own, mtu: 1440, settling: false }
 }
 
@@ -114,7 +114,7 @@ prop_compose! {
         settling in any::<bool>(),
     ) -> Wanted {
         let peer = |(node, (host, key, six, fallback)): (u8, (u8, u8, bool, bool))| {
-            let underlay = underlay(host, ipv6 && six);
+            let underlay = underlay(host, Family::from_flag(ipv6 && six));
             let (key, port) = ([key; 32], ENCRYPTION_PORT);
             (NodeId([node; 16]), Peer { underlay, key, port, fallback })
         };
@@ -159,7 +159,7 @@ fn any_kernel(mode: EncryptionMode, before: &Wanted, noise: u64) -> Observed {
         out.sysctls.values_mut().for_each(|value| *value = "1".to_owned());
     }
     if bit(47) {
-        out.others.insert(bit(48), ENCRYPTION_RULE - 1);
+        out.others.insert(Family::from_flag(bit(48)), ENCRYPTION_RULE - 1);
     }
     out
 }
@@ -199,7 +199,7 @@ proptest! {
                     now.peers.values().any(|peer| IpNet::from(peer.underlay) == *net)
                 }
                 Op::DelRule(rule) => {
-                    !rule.ipv6 || now.peers.values().any(|peer| peer.underlay.is_ipv6())
+                    rule.family == Family::V4 || now.peers.values().any(|peer| peer.underlay.is_ipv6())
                 }
                 _ => true,
             };
@@ -211,13 +211,13 @@ proptest! {
 #[test]
 fn a_route_waits_for_a_tunnel_that_works_where_packets_may_go_in_the_clear() {
     let wanted = wanted(&[7]);
-    let to = IpNet::from(underlay(7, false));
+    let to = IpNet::from(underlay(7, Family::V4));
     let mut kernel = Observed::default();
     run(EncryptionMode::Prefer, &wanted, &mut kernel, NOW);
     assert!(kernel.routes.is_empty() && kernel.rules.len() == 1);
     kernel.peer(7).handshake = NOW;
     run(EncryptionMode::Prefer, &wanted, &mut kernel, NOW + 1);
-    assert_eq!(kernel.routes[&to], Some(underlay(1, false)));
+    assert_eq!(kernel.routes[&to], Some(underlay(1, Family::V4)));
     assert_eq!(live(&wanted, &kernel, NOW + 230, true), BTreeSet::from([NodeId([7; 16])]));
     assert!(run(EncryptionMode::Prefer, &wanted, &mut kernel, NOW + 230).is_empty());
     run(EncryptionMode::Prefer, &wanted, &mut kernel, NOW + 231);
@@ -301,24 +301,24 @@ fn a_tunnel_that_works_knows_best_where_its_peer_is() {
     let wanted = wanted(&[7]);
     let mut kernel = Observed::default();
     run(EncryptionMode::Require, &wanted, &mut kernel, NOW);
-    kernel.peer(7).endpoint = Some(SocketAddr::new(underlay(9, false), 4000));
+    kernel.peer(7).endpoint = Some(SocketAddr::new(underlay(9, Family::V4), 4000));
     kernel.peer(7).handshake = NOW;
     assert!(run(EncryptionMode::Require, &wanted, &mut kernel, NOW).is_empty());
     kernel.peer(7).handshake = 0;
     run(EncryptionMode::Require, &wanted, &mut kernel, NOW);
-    let right = SocketAddr::new(underlay(7, false), ENCRYPTION_PORT);
+    let right = SocketAddr::new(underlay(7, Family::V4), ENCRYPTION_PORT);
     assert_eq!(kernel.peer(7).endpoint, Some(right));
 }
 
 #[test]
 fn who_claims_what_is_anothers_does_not_take_its_tunnel() {
     let alone = wanted(&[7]);
-    let right = SocketAddr::new(underlay(7, false), ENCRYPTION_PORT);
+    let right = SocketAddr::new(underlay(7, Family::V4), ENCRYPTION_PORT);
     let net = IpNet::from(right.ip());
     // Its key, its address, and both.
     for (key, host) in [(7, 9), (9, 7), (7, 7)] {
         let liar =
-            Peer { underlay: underlay(host, false), key: [key; 32], port: 1, fallback: false };
+            Peer { underlay: underlay(host, Family::V4), key: [key; 32], port: 1, fallback: false };
         let mut both = alone.clone();
         both.peers.insert(NodeId([0; 16]), liar);
         let mut kernel = Observed::default();
@@ -351,10 +351,10 @@ fn who_forges_addresses_does_not_take_a_tunnel_either() {
     // The other has a tunnel as well. Now it says that it is where the first is, and seems to be.
     kernel.peer(9).handshake = NOW;
     kernel.peer(9).endpoint = kernel.peer(7).endpoint;
-    wanted.peers.get_mut(&NodeId([9; 16])).unwrap().underlay = underlay(7, false);
+    wanted.peers.get_mut(&NodeId([9; 16])).unwrap().underlay = underlay(7, Family::V4);
     for now in (NOW..NOW + 200).step_by(10) {
         run(EncryptionMode::Require, &wanted, &mut kernel, now);
-        assert!(kernel.peer(7).allowed.contains(&IpNet::from(underlay(7, false))));
+        assert!(kernel.peer(7).allowed.contains(&IpNet::from(underlay(7, Family::V4))));
     }
 }
 
@@ -391,7 +391,7 @@ fn no_rule_of_others_leads_packets_past_the_tunnels() {
     let wanted = wanted(&[7]);
     let mut kernel = Observed::default();
     let mut priorities = |first| {
-        kernel.others.insert(false, first);
+        kernel.others.insert(Family::V4, first);
         run(EncryptionMode::Prefer, &wanted, &mut kernel, NOW);
         kernel.rules.iter().map(|rule| rule.priority).collect::<Vec<_>>()
     };
@@ -453,6 +453,6 @@ fn only_what_somebody_has_undone_is_a_repair() {
     let ops = plan(&config, &wanted, &kernel, NOW);
     assert_eq!(ops.len(), 3);
     let found = repairs(&config, &wanted, before, &kernel, &ops, NOW);
-    let net = IpNet::from(underlay(8, false));
+    let net = IpNet::from(underlay(8, Family::V4));
     assert!(matches!(found[..], [Op::SetRoute(to, _), Op::AddRule(_)] if *to == net), "{found:?}");
 }

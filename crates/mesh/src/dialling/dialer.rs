@@ -13,7 +13,7 @@ use tokio::task::AbortHandle;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::Failure;
 
-use super::backoff::pause;
+use super::backoff::{first_pause, pause};
 use super::density;
 pub use super::density::{ACTIVE, FULL_MESH};
 use super::targets::{Phase, is_address, resolve};
@@ -24,9 +24,8 @@ use crate::transport::conn;
 use crate::transport::handshake::{Rejected, dial};
 use crate::transport::pool::Conn;
 use weft_host::aligned_timer;
+use weft_host::machine::spawn;
 
-/// Time between two targets of a long list, on average.
-const PACE: Duration = Duration::from_millis(5);
 const UNKNOWN: &str = "no address is known";
 /// A name that leads to this node itself may lead elsewhere later.
 const OWN_NAME: Duration = Duration::from_secs(60);
@@ -59,7 +58,7 @@ pub(crate) async fn reach(state: &Arc<State>, node: NodeId) -> Result<Arc<Conn>,
                 let (tell, hear) = watch::channel(None);
                 entry.running = Some(hear.clone());
                 let state = Arc::clone(state);
-                tokio::spawn(async move {
+                spawn(async move {
                     let result = dial_node(&state, node).await;
                     finish(&state, node, &result);
                     tell.send_replace(Some(result));
@@ -139,7 +138,7 @@ pub(crate) async fn targets_loop(state: Arc<State>) {
             tasks
                 .0
                 .entry(epoch)
-                .or_insert_with(|| tokio::spawn(pursue(state, name, epoch)).abort_handle());
+                .or_insert_with(|| spawn(pursue(state, name, epoch)).abort_handle());
         }
         state.calls.targets_changed.notified().await;
     }
@@ -149,9 +148,8 @@ pub(crate) async fn targets_loop(state: Arc<State>) {
 async fn pursue(state: Arc<State>, target: String, epoch: u64) {
     let mut changes = state.transport.pool_changed.subscribe();
     let (mut failures, mut was_own) = (0, false);
-    // A long list is not dialled all at once.
-    let many = u32::try_from(lock(&state.calls.targets).names().len()).unwrap_or(u32::MAX);
-    tokio::time::sleep((PACE * many.saturating_sub(1)).mul_f64(rand::random())).await;
+    let many = lock(&state.calls.targets).names().len();
+    tokio::time::sleep(first_pause(many, rand::random())).await;
     loop {
         let set = |phase: Phase, address: Option<SocketAddr>| {
             lock(&state.calls.targets).set(&target, epoch, |t| {
@@ -303,7 +301,7 @@ pub(crate) async fn maintain_loop(state: Arc<State>) {
         let chosen = density::dials(state.own.me, &missing, have, mutual, room, &mut rand::rng());
         for node in chosen {
             let state = Arc::clone(&state);
-            tokio::spawn(async move {
+            spawn(async move {
                 let _ = reach(&state, node).await;
             });
         }

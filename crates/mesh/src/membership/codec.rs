@@ -44,7 +44,7 @@ pub(crate) const MEMBER: usize = ID + 2 + 1;
 
 /// A packet that does not decode, or an id that does not fit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum CodecError {
+pub enum CodecError {
     #[error("packet full")]
     Full,
     #[error("packet cut short")]
@@ -54,7 +54,7 @@ pub(crate) enum CodecError {
 }
 
 /// See the module.
-pub(crate) struct SwimCodec;
+pub struct SwimCodec;
 
 fn put_id(id: &SwimId, buf: &mut impl BufMut) {
     buf.put_slice(&id.node.0);

@@ -263,7 +263,7 @@ mod tests {
             if many {
                 let others: Vec<Told> = (2..40).map(|node| (node, 5, 0, 0, 0)).collect();
                 let standings = others.iter().map(|t| standing(&member(t))).collect();
-                let input = Input::Standings { from: NodeId([2; 16]), alive: 39, standings };
+                let input = Input::MemberTable { from: NodeId([2; 16]), alive: 39, standings };
                 swim.handle(now, input).unwrap();
                 prop_assert!(swim.is_noted());
             }
@@ -277,7 +277,7 @@ mod tests {
                     3 => Input::NewLife(from.id().session),
                     4 | 5 => {
                         let standings = all.iter().map(|t| standing(&member(t))).collect();
-                        Input::Standings { from: node, alive: kind.into(), standings }
+                        Input::MemberTable { from: node, alive: kind.into(), standings }
                     }
                     6 => Input::Packet(node, packet(&from, *from.id(), kind, &all)),
                     7 => {

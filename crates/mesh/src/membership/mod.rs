@@ -1,6 +1,7 @@
 //! Who is there: failure detection by SWIM, and two machines with one identity.
 
-pub(crate) mod codec;
+#[doc(hidden)]
+pub mod codec;
 pub mod duplicate_identity;
 pub(crate) mod member_index;
 pub(crate) mod member_table;

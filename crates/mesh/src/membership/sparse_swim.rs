@@ -309,7 +309,7 @@ mod tests {
 
     fn standings(from: NodeId, alive: u8, down: bool) -> Input {
         let standings = (2..=MANY).map(|n| standing(n, down)).collect();
-        Input::Standings { from, alive: alive.into(), standings }
+        Input::MemberTable { from, alive: alive.into(), standings }
     }
 
     /// Node 1 among a hundred, connected to 2, 3 and 4.
@@ -373,7 +373,7 @@ mod tests {
             let (now, _) = run(&mut swim, start, Duration::from_secs(1));
             if refutes {
                 let standings = vec![Standing { incarnation: 1, ..standing(3, false) }];
-                let input = Input::Standings { from: id(2), alive: MANY.into(), standings };
+                let input = Input::MemberTable { from: id(2), alive: MANY.into(), standings };
                 swim.handle(now, input).unwrap();
             }
             run(&mut swim, now, Duration::from_secs(10));
@@ -403,7 +403,7 @@ mod tests {
         let now = Instant::now();
         let half = |down| (50..=MANY).map(|n| standing(n, down)).collect::<Vec<_>>();
         let tell = |swim: &mut Swim, alive, standings| {
-            swim.handle(now, Input::Standings { from: id(2), alive, standings }).unwrap();
+            swim.handle(now, Input::MemberTable { from: id(2), alive, standings }).unwrap();
             while swim.poll().is_some() {}
         };
         let mut knows = among_many(now);
@@ -431,7 +431,7 @@ mod tests {
         let half = |down| (50..=MANY).map(|n| standing(n, down)).collect::<Vec<_>>();
         swim.learn(&half(true).iter().map(member).collect::<Vec<_>>(), false).unwrap();
         while swim.poll().is_some() {}
-        let input = Input::Standings { from: id(2), alive: MANY.into(), standings: half(false) };
+        let input = Input::MemberTable { from: id(2), alive: MANY.into(), standings: half(false) };
         swim.handle(now, input).unwrap();
         let asked: BTreeSet<_> = std::iter::from_fn(|| swim.poll()).map(|(to, _)| to).collect();
         assert_eq!(asked.iter().filter(|to| to.0[0] >= 50).count(), ASKED, "{asked:?}");
@@ -449,7 +449,7 @@ mod tests {
             Standing { node: NodeId(node), ..standing(0, false) }
         };
         let tell = |swim: &mut Swim, standings| {
-            let input = Input::Standings { from: id(2), alive: MANY.into(), standings };
+            let input = Input::MemberTable { from: id(2), alive: MANY.into(), standings };
             swim.handle(now, input).unwrap();
         };
         let room = MOST - known(&swim);
@@ -480,7 +480,7 @@ mod tests {
         let mut swim = among_many(now);
         let before = swim.fingerprint();
         let news = vec![standing(7, true), standing(1, true)];
-        swim.handle(now, Input::Standings { from: id(2), alive: 99, standings: news }).unwrap();
+        swim.handle(now, Input::MemberTable { from: id(2), alive: 99, standings: news }).unwrap();
         assert_eq!(swim.liveness()[&id(7)], Liveness::Dead);
         assert_eq!(swim.me().rejoins, 1);
         assert_ne!(swim.fingerprint(), before);
@@ -493,7 +493,8 @@ mod tests {
         let mut swim = among_many(now);
         for _ in 0..2 {
             let news = vec![standing(1, true)];
-            swim.handle(now, Input::Standings { from: id(2), alive: 99, standings: news }).unwrap();
+            swim.handle(now, Input::MemberTable { from: id(2), alive: 99, standings: news })
+                .unwrap();
         }
         let own: Vec<_> = swim.standings().iter().copied().filter(|s| s.node == id(1)).collect();
         assert_eq!(own, [Standing { rejoins: 1, ..standing(1, false) }]);

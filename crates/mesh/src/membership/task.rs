@@ -15,6 +15,7 @@ use crate::net::Liveness;
 use crate::state::{State, lock};
 use crate::transport::conn;
 use weft_host::aligned_timer;
+use weft_host::machine::spawn;
 
 /// How long a node declared dead may take to show that it is not.
 pub const LAST_ASK: Duration = Duration::from_secs(2);
@@ -94,7 +95,7 @@ pub(crate) async fn run(state: Arc<State>, mut inputs: mpsc::Receiver<Input>) {
 fn check_dead(state: &State, node: NodeId) {
     let Some(conn) = lock(&state.transport.pool).get(node) else { return };
     let Ok(echo) = Frame::new(&v1::Echo(Vec::new())) else { return };
-    tokio::spawn(async move {
+    spawn(async move {
         if conn::request(&conn, &echo, LAST_ASK).await.is_err() {
             conn.quic.close(VarInt::from_u32(0), b"declared dead");
         }

@@ -54,7 +54,7 @@ pub(crate) fn part(state: &State, conn: &Conn, part: SyncPart) -> Result<SyncPar
 
 fn told_standings(state: &State, from: NodeId, alive: u32, standings: Vec<Standing>) {
     if !standings.is_empty() {
-        conn::tell_swim(state, Input::Standings { from, alive, standings });
+        conn::tell_swim(state, Input::MemberTable { from, alive, standings });
     }
 }
 

@@ -12,7 +12,7 @@ pub(crate) const LABEL: &[u8] = b"weft hello v1";
 
 /// Which side of a connection a proof speaks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Role {
+pub enum Role {
     /// It dialled.
     Client,
     /// It accepted.
@@ -29,7 +29,7 @@ impl Role {
 }
 
 /// The cluster keys: the first signs, all verify, so that a key can be rotated.
-pub(crate) struct ClusterKeys {
+pub struct ClusterKeys {
     keys: Vec<hmac::Key>,
     /// The first as it was given; none if everybody is let in.
     first: Option<String>,
@@ -69,7 +69,7 @@ impl Mismatch {
 
 impl ClusterKeys {
     /// Keys of these passwords; without any, everybody is let in.
-    pub(crate) fn new(passwords: &[String]) -> Self {
+    pub fn new(passwords: &[String]) -> Self {
         let given = || passwords.iter().filter(|password| !password.is_empty());
         let mut keys: Vec<_> = given().filter_map(|password| derive(password)).collect();
         if keys.is_empty() {
@@ -106,7 +106,7 @@ impl ClusterKeys {
     }
 
     /// Which of the keys made this proof, if any.
-    pub(crate) fn verify(
+    pub fn verify(
         &self,
         role: Role,
         exporter: &[u8; 32],
@@ -257,7 +257,7 @@ fn list(nets: &[IpNet]) -> String {
 }
 
 /// Text of a stranger, fit for a log or a terminal.
-pub(crate) fn printable(text: &str, longest: usize) -> String {
+pub fn printable(text: &str, longest: usize) -> String {
     text.chars().take(longest).map(|c| if c.is_control() { '?' } else { c }).collect()
 }
 

@@ -8,12 +8,10 @@ use bytes::Bytes;
 use quinn::VarInt;
 use tokio::sync::SemaphorePermit;
 use weft_proto::frame::{Frame, FrameError, MAX_PAYLOAD};
-use weft_proto::wire::v1::{
-    Echo, Failure, HolderAsk, LedgerHead, Rumor, SummaryAsk, Swim, SyncPart, SyncSummary,
-};
+use weft_proto::wire::v1::{Echo, Failure, LedgerHead, Rumor, Swim, SyncPart, SyncSummary};
 
 use super::auth::printable;
-use super::pool::Conn;
+use super::pool::{Conn, QUESTIONS};
 use super::refusals::Peer;
 use super::stream::{StreamError, read_header, read_rest, write_frame};
 use super::tls::PEER_WINDOW;
@@ -21,6 +19,7 @@ use crate::dialling::density::FULL_MESH;
 use crate::membership::swim::Input;
 use crate::records::sync;
 use crate::state::{State, lock, read};
+use weft_host::machine::spawn;
 use weft_host::panics::contained;
 
 /// How long one frame may take to arrive once its stream is open.
@@ -166,10 +165,10 @@ pub(crate) fn started(state: &Arc<State>, conn: &Arc<Conn>) {
     lock(&state.duplicates.holds).admitted(conn.node, conn.remote, Instant::now());
     // Swim is told before its first packet can come in on the connection.
     tell_swim(state, Input::Connected(conn.node, conn.session));
-    tokio::spawn(serve(Arc::clone(state), Arc::clone(conn)));
+    spawn(serve(Arc::clone(state), Arc::clone(conn)));
     if conn.outbound {
         let (state, conn) = (Arc::clone(state), Arc::clone(conn));
-        tokio::spawn(async move { sync::exchange(&state, &conn).await });
+        spawn(async move { sync::exchange(&state, &conn).await });
     }
     state.transport.pool_changed.send_modify(|n| *n += 1);
     state.told_news();
@@ -187,7 +186,7 @@ async fn serve(state: Arc<State>, conn: Arc<Conn>) {
             stream = conn.quic.accept_bi() => match stream {
                 Ok((send, receive)) => {
                     let (state, conn) = (Arc::clone(&state), Arc::clone(&conn));
-                    tokio::spawn(contained(async move {
+                    spawn(contained(async move {
                         answer(&state, &conn, send, receive).await;
                     }));
                 }
@@ -196,7 +195,7 @@ async fn serve(state: Arc<State>, conn: Arc<Conn>) {
             stream = conn.quic.accept_uni() => match stream {
                 Ok(mut receive) => {
                     let (state, conn) = (Arc::clone(&state), Arc::clone(&conn));
-                    tokio::spawn(contained(async move {
+                    spawn(contained(async move {
                         if let Some((frame, _room)) = read_frame(&state, &conn, &mut receive).await {
                             handle_notification(&state, &conn, frame).await;
                         }
@@ -211,7 +210,7 @@ async fn serve(state: Arc<State>, conn: Arc<Conn>) {
                     Ok(frame) => {
                         if let Ok(permit) = Arc::clone(&state.transport.notifying).try_acquire_owned() {
                             let (state, conn) = (Arc::clone(&state), Arc::clone(&conn));
-                            tokio::spawn(contained(async move {
+                            spawn(contained(async move {
                                 handle_notification(&state, &conn, frame).await;
                                 drop(permit);
                             }));
@@ -306,7 +305,7 @@ async fn answer(
 ) {
     let _busy = Busy::new(conn);
     let Some((frame, heard)) = read_frame(state, conn, &mut receive).await else { return };
-    let is_question = frame.is::<HolderAsk>() || frame.is::<SummaryAsk>();
+    let is_question = QUESTIONS.contains(&frame.kind);
     let reply = {
         let work = handle(state, conn, frame);
         tokio::select! {

@@ -21,6 +21,7 @@ use crate::net::Liveness;
 use crate::state::{State, canonical, lock, read};
 use crate::transport::pre_auth::Entry;
 use futures_util::future::BoxFuture;
+use weft_host::machine::spawn;
 use weft_host::panics::contained;
 
 /// Deadline of every handshake.
@@ -315,7 +316,7 @@ fn admit(state: &Arc<State>, conn: &Arc<Conn>) -> Result<(), Failure> {
 
 /// Ends a connection beside which the same node has another, once what is under way is through.
 fn retire(conn: Arc<Conn>) {
-    tokio::spawn(async move {
+    spawn(async move {
         tokio::time::sleep(DRAIN).await;
         conn.quic.close(VarInt::from_u32(0), b"duplicate");
     });
@@ -451,7 +452,7 @@ pub(crate) async fn accept_loop(state: Arc<State>) {
     while let Some(incoming) = state.transport.endpoint.accept().await {
         let address = canonical(incoming.remote_address());
         let proved = incoming.remote_address_validated();
-        let stranger = match state.transport.strangers.admit(address.ip(), proved) {
+        let stranger = match state.transport.pre_auth.admit(address.ip(), proved) {
             Entry::In(stranger) => stranger,
             Entry::Prove => {
                 state.count("handshake_retry");
@@ -467,7 +468,7 @@ pub(crate) async fn accept_loop(state: Arc<State>) {
             }
         };
         let state = Arc::clone(&state);
-        tokio::spawn(contained(async move {
+        spawn(contained(async move {
             match tokio::time::timeout(DEADLINE, accept(&state, incoming, address)).await {
                 Ok(Ok(())) => {}
                 Ok(Err(why)) => {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use weft_proto::frame::Message;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{
-    Hello, HolderAsk, LedgerHead, LedgerPull, SummaryAsk, TunnelKeyAsk, TunnelKeys,
+    Hello, HolderAsk, LedgerHead, LedgerPull, SummaryAsk, TakeoverAsk, TunnelKeyAsk, TunnelKeys,
 };
 
 use super::auth::{ClusterKeys, Role};
@@ -22,6 +22,10 @@ use crate::transport::frame_budget::FrameBudget;
 const SIMULTANEOUS: Duration = Duration::from_secs(8);
 /// A connection unused for so long may be closed for another one.
 const EVICTABLE: Duration = Duration::from_secs(20);
+
+/// Questions that anybody may ask any node now and then. A connection that was made for one may end
+/// once it is answered.
+pub(crate) const QUESTIONS: [u16; 3] = [HolderAsk::KIND, SummaryAsk::KIND, TakeoverAsk::KIND];
 
 /// Both ends keep a connection alive with a packet every three seconds, and repeat one that
 /// is not answered: after this long, with the round of one second, the other end is suspect.
@@ -133,7 +137,7 @@ impl Conn {
     pub(crate) fn note(&self, kind: u16) {
         const ANY: [u16; 4] =
             [LedgerHead::KIND, LedgerPull::KIND, TunnelKeyAsk::KIND, TunnelKeys::KIND];
-        if kind == HolderAsk::KIND || kind == SummaryAsk::KIND {
+        if QUESTIONS.contains(&kind) {
             self.usage.asked.store(true, Ordering::Relaxed);
         } else if !ANY.contains(&kind) {
             self.usage.needed.store(true, Ordering::Relaxed);

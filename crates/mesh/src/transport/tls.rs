@@ -39,7 +39,7 @@ pub(crate) const PEER_WINDOW: u32 = 1 << 20;
 const KEEP_ALIVE: Duration = Duration::from_secs(3);
 
 /// The raw key inside an Ed25519 SubjectPublicKeyInfo.
-pub(crate) fn raw_key(spki: &[u8]) -> Option<[u8; 32]> {
+pub fn raw_key(spki: &[u8]) -> Option<[u8; 32]> {
     spki.strip_prefix(&SPKI_PREFIX)?.try_into().ok()
 }
 

@@ -13,6 +13,7 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use weft_proto::Family;
 
 use super::fib;
 use crate::codec::Writer;
@@ -29,8 +30,6 @@ const META_PKTTYPE: u32 = 19;
 const META_IIFGROUP: u32 = 21;
 const META_OIFGROUP: u32 = 22;
 
-pub(super) const NFPROTO_IPV4: u8 = 2;
-pub(super) const NFPROTO_IPV6: u8 = 10;
 const ESTABLISHED_OR_RELATED: u32 = 2 | 4;
 const INVALID: u32 = 1;
 const NEW: u32 = 1 << 3;
@@ -119,15 +118,17 @@ impl Rule {
         })
     }
 
-    pub fn family(self, ipv6: bool) -> Self {
-        let family = if ipv6 { NFPROTO_IPV6 } else { NFPROTO_IPV4 };
-        self.meta(META_NFPROTO, REG).equals(REG, &[family])
+    pub fn family(self, family: Family) -> Self {
+        self.meta(META_NFPROTO, REG).equals(REG, &[family.number()])
     }
 
     /// The same by the packet's first byte, which costs less. But only by [`Self::family`] does
     /// `nft` know what the addresses in a rule are.
-    pub fn version(self, ipv6: bool) -> Self {
-        let version = if ipv6 { 0x60 } else { 0x40 };
+    pub fn version(self, family: Family) -> Self {
+        let version = match family {
+            Family::V4 => 0x40,
+            Family::V6 => 0x60,
+        };
         self.payload(BASE_NETWORK, 0, 4, REG)
             .mask(REG, &[0xf0, 0, 0, 0])
             .equals(REG, &[version, 0, 0, 0])
@@ -213,7 +214,7 @@ impl Rule {
     }
 
     fn address(self, source: bool, how: u32, net: IpNet) -> Self {
-        let rule = self.load_address(source, net.addr().is_ipv6(), REG);
+        let rule = self.load_address(source, Family::of_net(&net), REG);
         let (network, mask) = (octets(net.network()), octets(net.netmask()));
         let host = usize::from(net.prefix_len()) == network.len() * 8;
         let rule = if host { rule } else { rule.mask(REG, &mask) };
@@ -221,12 +222,12 @@ impl Rule {
     }
 
     /// Loads the source (or destination) address at `reg`.
-    pub fn load_address(self, source: bool, ipv6: bool, reg: u32) -> Self {
-        let (offset, len) = match (ipv6, source) {
-            (false, true) => (12, 4),
-            (false, false) => (16, 4),
-            (true, true) => (8, 16),
-            (true, false) => (24, 16),
+    pub fn load_address(self, source: bool, family: Family, reg: u32) -> Self {
+        let (offset, len) = match (family, source) {
+            (Family::V4, true) => (12, 4),
+            (Family::V4, false) => (16, 4),
+            (Family::V6, true) => (8, 16),
+            (Family::V6, false) => (24, 16),
         };
         self.payload(BASE_NETWORK, offset, len, reg)
     }
@@ -266,8 +267,8 @@ impl Rule {
 
     /// No fragment: of IPv6 what has no header between its own and that of UDP. Needs the family
     /// checked.
-    pub fn whole(self, ipv6: bool) -> Self {
-        if ipv6 {
+    pub fn whole(self, family: Family) -> Self {
+        if family == Family::V6 {
             return self.payload(BASE_NETWORK, 6, 1, REG).equals(REG, &[17]);
         }
         const MORE_OR_OFFSET: [u8; 4] = [0, 0, 0x3f, 0xff];

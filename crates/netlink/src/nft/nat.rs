@@ -2,7 +2,9 @@
 
 use std::net::Ipv4Addr;
 
-use super::expr::{NFPROTO_IPV4, NFPROTO_IPV6, REG, Rule};
+use weft_proto::Family;
+
+use super::expr::{REG, Rule};
 
 const RANDOM_FULLY: u32 = 1 << 4;
 
@@ -28,11 +30,10 @@ impl Rule {
     }
 
     /// The destination becomes the address and port in these registers.
-    pub fn dnat(self, ipv6: bool, address: u32, port: u32) -> Self {
-        let family = if ipv6 { NFPROTO_IPV6 } else { NFPROTO_IPV4 };
+    pub fn dnat(self, family: Family, address: u32, port: u32) -> Self {
         self.expr("nat", |w| {
             w.attr_be32(1, 1);
-            w.attr_be32(2, family.into());
+            w.attr_be32(2, family.number().into());
             w.attr_be32(3, address);
             w.attr_be32(5, port);
         })
@@ -42,7 +43,7 @@ impl Rule {
     pub fn snat(self, address: Ipv4Addr) -> Self {
         self.load(REG, &address.octets()).expr("nat", |w| {
             w.attr_be32(1, 0);
-            w.attr_be32(2, NFPROTO_IPV4.into());
+            w.attr_be32(2, Family::V4.number().into());
             w.attr_be32(3, REG);
             w.attr_be32(7, RANDOM_FULLY);
         })

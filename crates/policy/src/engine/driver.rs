@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::poll::{PollFd, PollFlags};
-use weft_proto::api::PolicyTable;
+use weft_proto::api::{PolicyPod, PolicyTable};
 
 use super::handle::{Command, Shared};
 use super::{PolicyConfig, PolicyError};
@@ -30,7 +30,7 @@ use crate::nft::model::{Edit, Observed, diff};
 use crate::nft::track::Tracker;
 use crate::nft::{TABLE, kernel};
 use crate::objects::{LocalPod, Problem, Text};
-use crate::world::{LocalStatus, World};
+use crate::world::World;
 use weft_host::lock;
 use weft_host::rate_limit::{LogDedup, LogSampler};
 use weft_netlink::bypass::Bypass;
@@ -70,7 +70,7 @@ pub(super) struct Sockets {
 pub(super) struct Knowledge {
     pub(crate) world: World,
     /// What the report says of it; `None` once it has changed.
-    pub(crate) seen_world: Option<(Vec<LocalStatus>, Vec<Problem>)>,
+    pub(crate) seen_world: Option<(Vec<PolicyPod>, Vec<Problem>)>,
     pub(crate) local: BTreeMap<Text, LocalPod>,
     /// Leases that came in this life, while holding.
     pub(crate) new: BTreeSet<Text>,
@@ -102,13 +102,14 @@ pub(super) struct Connections {
 }
 
 /// What is told of it.
+#[derive(Default)]
 pub(super) struct Findings {
-    pub(crate) books: DropCounters,
+    pub(crate) drop_counters: DropCounters,
     pub(crate) error: Option<PolicyError>,
     /// What the log has said of failures, and of repairs.
     pub(crate) said: LogDedup,
     pub(crate) told_repairs: LogSampler,
-    pub(crate) fights: u32,
+    pub(crate) repairs_in_a_row: u32,
 }
 
 /// When the next look is due.
@@ -173,13 +174,7 @@ impl Driver {
                 settled: false,
             },
             connections: Connections { established: None, outcome },
-            findings: Findings {
-                books: DropCounters::default(),
-                error: None,
-                said: LogDedup::default(),
-                told_repairs: LogSampler::default(),
-                fights: 0,
-            },
+            findings: Findings::default(),
             schedule: Schedule {
                 look_at: now + LOOK,
                 sysctl_check_at: now + GLANCE,
@@ -189,7 +184,7 @@ impl Driver {
         };
         driver.rules.table.in_sync = true;
         // What is counted from here on is of this life. One that fails is made up for by the next.
-        let _ = driver.findings.books.read(&mut driver.sockets.nft);
+        let _ = driver.findings.drop_counters.read(&mut driver.sockets.nft);
         driver.open_log();
         driver.connections.established =
             Some(driver.watch_established(bypass).map_err(open("start a thread"))?);
@@ -255,14 +250,14 @@ impl Driver {
                 .drain(&[self.sockets.nft.port()], |_, payload| is_of_table(payload, TABLE))
         {
             self.schedule.look_at =
-                self.schedule.look_at.min(now + thread::gather(self.findings.fights));
+                self.schedule.look_at.min(now + thread::gather(self.findings.repairs_in_a_row));
         }
         if log {
             self.tell_drops(now);
         }
         if now >= self.schedule.sysctl_check_at {
             self.schedule.sysctl_check_at = now + GLANCE;
-            self.shared.wanted.add(self.knowledge.world.vouched());
+            self.shared.wanted.add(self.knowledge.world.reported());
             if self.sockets.log.is_none() {
                 self.open_log();
             }
@@ -374,9 +369,9 @@ impl Driver {
                     }
                     if quiet {
                         self.rules.seen = seen;
-                        self.findings.fights = 0;
+                        self.findings.repairs_in_a_row = 0;
                     } else {
-                        self.findings.fights += 1;
+                        self.findings.repairs_in_a_row += 1;
                         self.rules.table.repairs += u64::from(self.rules.settled);
                         if self.rules.settled {
                             self.doubt_established();
@@ -435,7 +430,7 @@ impl Driver {
         let peers = drops.iter().filter_map(Drop::peer);
         self.shared.wanted.add(peers.filter(|ip| self.is_stranger(*ip)));
         for drop in drops {
-            self.findings.books.tell(&self.knowledge.world, drop, now);
+            self.findings.drop_counters.tell(&self.knowledge.world, drop, now);
         }
     }
 }

@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Instant;
 
-use weft_proto::api::PolicyRefusedPort;
+use weft_proto::Family;
+use weft_proto::api::{PolicyRefusedPort, PolicyStatus};
 
-use super::report::{Count, RefusedPackets};
 use crate::explain::{End, Explanation, Question, Reason};
 use crate::nflog::{Cause, Drop, DropLogLimiter, protocol_name};
-use crate::nft::elements::Fam;
 use crate::nft::kernel;
 use crate::nft::layout::{REFUSED_PORTS, refused_name};
 use crate::state::{Direction, Protocol};
@@ -22,15 +21,14 @@ use weft_netlink::socket::{Refused, Requests};
 #[derive(Debug, Default)]
 pub(super) struct DropCounters {
     /// By local address and direction, as the kernel has it now.
-    now: BTreeMap<(IpAddr, Direction), Count>,
+    now: BTreeMap<(IpAddr, Direction), u64>,
     /// By protocol and destination port.
     ports: Counters<(u8, u16)>,
-    totals: BTreeMap<Direction, Count>,
+    totals: BTreeMap<Direction, u64>,
     /// Refused packets that no port counts.
     other: u64,
     limiter: DropLogLimiter,
-    logged: u64,
-    suppressed: u64,
+    pub(super) logged: u64,
 }
 
 /// Sums of kernel counters, which may be reset at any time. What they had at the first look is left
@@ -52,9 +50,9 @@ impl DropCounters {
     /// may have counted in an earlier life.
     pub(super) fn read(&mut self, nft: &mut Requests) -> Result<(), Refused> {
         let mut found = BTreeMap::new();
-        for fam in Fam::BOTH {
+        for family in Family::ALL {
             for direction in [Direction::Ingress, Direction::Egress] {
-                for (key, count) in kernel::counts(nft, &refused_name(direction, fam))? {
+                for (key, count) in kernel::counts(nft, &refused_name(direction, family))? {
                     found.extend(ip(&key).map(|ip| ((ip, direction), count)));
                 }
             }
@@ -63,67 +61,56 @@ impl DropCounters {
             .into_iter()
             .filter_map(|(key, count)| {
                 let port = u16::from_be_bytes(key.get(4..6)?.try_into().ok()?);
-                Some(((*key.first()?, port), count.packets))
+                Some(((*key.first()?, port), count))
             })
             .collect();
         self.take(found, ports);
         Ok(())
     }
 
-    fn take(
-        &mut self,
-        found: BTreeMap<(IpAddr, Direction), Count>,
-        ports: BTreeMap<(u8, u16), u64>,
-    ) {
+    fn take(&mut self, found: BTreeMap<(IpAddr, Direction), u64>, ports: BTreeMap<(u8, u16), u64>) {
         if self.ports.last.is_some() {
             for (key, count) in &found {
                 let before = self.now.get(key).copied().unwrap_or_default();
-                let total = self.totals.entry(key.1).or_default();
-                total.packets += since(before.packets, count.packets);
-                total.bytes += since(before.bytes, count.bytes);
+                *self.totals.entry(key.1).or_default() += since(before, *count);
             }
         }
         self.now = found;
         self.ports.read(ports);
-        let all = self.totals.values().map(|total| total.packets).sum::<u64>();
+        let all = self.totals.values().sum::<u64>();
         let by_port = self.ports.sums.values().sum::<u64>() + self.ports.forgotten;
         // Ports are read a moment later: the difference may shrink, what is told must not.
         self.other = self.other.max(all.saturating_sub(by_port));
     }
 
     /// Refused packets to or from a pod with these addresses.
-    pub(super) fn of(&self, addresses: &[IpAddr], direction: Direction) -> Count {
-        addresses.iter().filter_map(|ip| self.now.get(&(*ip, direction))).fold(
-            Count::default(),
-            |sum, one| Count { packets: sum.packets + one.packets, bytes: sum.bytes + one.bytes },
-        )
+    pub(super) fn of(&self, addresses: &[IpAddr], direction: Direction) -> u64 {
+        addresses.iter().filter_map(|ip| self.now.get(&(*ip, direction))).sum()
     }
 
-    pub(super) fn refused(&self) -> RefusedPackets {
+    /// The part of the status that says what was refused since the agent started.
+    pub(super) fn refused(&self) -> PolicyStatus {
         let port = |((protocol, port), packets): (&(u8, u16), &u64)| PolicyRefusedPort {
             protocol: protocol_name(*protocol),
             port: *port,
             packets: *packets,
         };
         let total = |direction| self.totals.get(&direction).copied().unwrap_or_default();
-        RefusedPackets {
-            ingress: total(Direction::Ingress),
-            egress: total(Direction::Egress),
-            ports: self.ports.sums.iter().map(port).collect(),
-            other: self.other,
-            logged: self.logged,
-            suppressed: self.suppressed,
+        PolicyStatus {
+            refused_in: total(Direction::Ingress),
+            refused_out: total(Direction::Egress),
+            refused_ports: self.ports.sums.iter().map(port).collect(),
+            refused_other: self.other,
+            ..PolicyStatus::default()
         }
     }
 
     /// Writes a refused packet to the log, unless there is too much of it.
     pub(super) fn tell(&mut self, world: &World, drop: Drop, now: Instant) {
-        if !self.limiter.admit(drop, now) {
-            self.suppressed += 1;
-            return;
+        if self.limiter.admit(drop, now) {
+            self.logged += 1;
+            tracing::info!(target: "weft_agent::policy", "{}", line(world, &drop));
         }
-        self.logged += 1;
-        tracing::info!(target: "weft_agent::policy", "{}", line(world, &drop));
     }
 }
 
@@ -292,20 +279,19 @@ mod tests {
 
     #[test]
     fn what_an_earlier_life_counted_is_not_told_again() {
-        let count = |packets| Count { packets, bytes: packets * 60 };
         let pod = |n: u8| (IpAddr::from([10, 32, 0, n]), Direction::Ingress);
-        let mut books = DropCounters::default();
-        books.take([(pod(1), count(1000)), (pod(2), count(5))].into(), [((6, 80), 900)].into());
-        let told = books.refused();
-        assert_eq!((told.ingress, told.ports[0].packets, told.other), (count(0), 0, 0));
+        let mut drop_counters = DropCounters::default();
+        drop_counters.take([(pod(1), 1000), (pod(2), 5)].into(), [((6, 80), 900)].into());
+        let told = drop_counters.refused();
+        assert_eq!((told.refused_in, told.refused_ports[0].packets, told.refused_other), (0, 0, 0));
         // The first pod has gone.
-        books.take([(pod(2), count(9))].into(), [((6, 80), 903)].into());
-        let told = books.refused();
-        assert_eq!((told.ingress, told.ports[0].packets, told.other), (count(4), 3, 1));
+        drop_counters.take([(pod(2), 9)].into(), [((6, 80), 903)].into());
+        let told = drop_counters.refused();
+        assert_eq!((told.refused_in, told.refused_ports[0].packets, told.refused_other), (4, 3, 1));
         // More ports than are counted one by one.
-        books.take([(pod(2), count(2009))].into(), [((6, 80), 1003)].into());
-        assert_eq!(books.refused().other, 1901);
-        books.take([(pod(2), count(2009))].into(), [((6, 80), 1004)].into());
-        assert_eq!(books.refused().other, 1901, "it never shrinks");
+        drop_counters.take([(pod(2), 2009)].into(), [((6, 80), 1003)].into());
+        assert_eq!(drop_counters.refused().refused_other, 1901);
+        drop_counters.take([(pod(2), 2009)].into(), [((6, 80), 1004)].into());
+        assert_eq!(drop_counters.refused().refused_other, 1901, "it never shrinks");
     }
 }

@@ -13,7 +13,7 @@ mod tell;
 mod wanted;
 
 pub use handle::{EngineHandle, PodLookup};
-pub use report::{Count, Established, PodReport, PolicyReport, RefusedPackets};
+pub use report::{Established, PolicyReport};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 

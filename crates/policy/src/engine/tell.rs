@@ -3,11 +3,12 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Health, PolicyProblem, PolicyStatus, Reason};
 
 use super::driver::{Driver, Stage};
-use super::report::{PodReport, PolicyReport};
+use super::report::PolicyReport;
 use crate::nft::LOG_GROUP;
+use crate::objects::Problem;
 use crate::state::Direction;
 use weft_host::lock;
 
@@ -24,7 +25,7 @@ impl Driver {
 
     pub(super) fn report(&mut self) {
         self.schedule.report_at = Some(Instant::now() + REPORT);
-        if let Err(error) = self.findings.books.read(&mut self.sockets.nft) {
+        if let Err(error) = self.findings.drop_counters.read(&mut self.sockets.nft) {
             tracing::debug!(%error, "counters not read");
         }
         let state = self.knowledge.world.state();
@@ -41,8 +42,9 @@ impl Driver {
         }
         let following = matches!(self.rules.stage, Stage::Following(_));
         let look = || (self.knowledge.world.locals(), self.knowledge.world.problems());
-        let (locals, problems) = self.knowledge.seen_world.get_or_insert_with(look);
-        let pods = locals.iter().cloned().map(|status| {
+        let (pods, problems) = self.knowledge.seen_world.get_or_insert_with(look);
+        let drop_counters = &self.findings.drop_counters;
+        for pod in &mut *pods {
             let restricted = |direction: Direction| {
                 let is_subject = |ip: &IpAddr| match &self.rules.stage {
                     Stage::Holding(held) if !self.knowledge.remembered || held.keeps(*ip) => {
@@ -53,24 +55,33 @@ impl Driver {
                         Direction::Egress => subject.egress.is_some(),
                     }),
                 };
-                status.addresses.iter().any(is_subject)
+                pod.addresses.iter().any(is_subject)
             };
-            PodReport {
-                restricted_ingress: restricted(Direction::Ingress),
-                restricted_egress: restricted(Direction::Egress),
-                refused_ingress: self.findings.books.of(&status.addresses, Direction::Ingress),
-                refused_egress: self.findings.books.of(&status.addresses, Direction::Egress),
-                status,
-            }
-        });
+            (pod.ingress.restricted, pod.egress.restricted) =
+                (restricted(Direction::Ingress), restricted(Direction::Egress));
+            pod.ingress.refused = drop_counters.of(&pod.addresses, Direction::Ingress);
+            pod.egress.refused = drop_counters.of(&pod.addresses, Direction::Egress);
+        }
+        let established = *lock(&self.connections.outcome);
+        let problem = |found: &Problem| PolicyProblem {
+            policy: found.policy.to_string(),
+            field: found.field.clone(),
+            what: found.what.clone(),
+            hint: found.hint.clone(),
+        };
         let report = PolicyReport {
-            synced: self.knowledge.synced,
-            enforced: following,
-            pods: pods.collect(),
-            table: self.rules.table.clone(),
-            refused: self.findings.books.refused(),
-            established: *lock(&self.connections.outcome),
+            status: PolicyStatus {
+                synced: self.knowledge.synced,
+                enforced: following,
+                pods: pods.clone(),
+                table: self.rules.table.clone(),
+                established_dropped: established.dropped,
+                problems: problems.iter().map(problem).collect(),
+                ..drop_counters.refused()
+            },
             problems: problems.clone(),
+            established,
+            logged: drop_counters.logged,
         };
         let conditions = self.conditions();
         let mut told = lock(&self.shared.told);
@@ -83,7 +94,7 @@ impl Driver {
         if let Some(error) = &self.findings.error {
             out.push(Condition::new(
                 Health::Broken,
-                "PolicyRefused",
+                Reason::PolicyRefused,
                 format!("the kernel does not hold the policy: {error}"),
                 "what was enforced before stays; weft tries again by itself; new pods wait",
             ));
@@ -91,7 +102,7 @@ impl Driver {
         if let Some(why) = &self.sockets.log_trouble {
             out.push(Condition::new(
                 Health::Ok,
-                "PolicyLog",
+                Reason::PolicyLog,
                 format!("refused packets are not logged: netlink log group {LOG_GROUP}: {why}"),
                 "policy is enforced and counted; for the log: `modprobe nfnetlink_log`, and let no \
                  other program use that group",

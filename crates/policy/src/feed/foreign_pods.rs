@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Health, Reason};
 
 use super::core::{Op, Source};
 use super::{Body, Known};
@@ -43,28 +43,29 @@ impl Places {
     }
 
     /// A pod counts by its first interface, which has an address of each family at most.
-    pub(super) fn strays(&self, ranges: &[IpNet]) -> Option<Condition> {
+    pub(super) fn foreign_pods(&self, ranges: &[IpNet]) -> Option<Condition> {
         let inside = |ip: &IpAddr| ranges.iter().any(|range| range.contains(ip));
-        let strays: Vec<_> = self.pods.iter().filter(|(_, ips)| !ips.iter().any(inside)).collect();
-        if strays.is_empty() || ranges.is_empty() {
+        let foreign_pods: Vec<_> =
+            self.pods.iter().filter(|(_, ips)| !ips.iter().any(inside)).collect();
+        if foreign_pods.is_empty() || ranges.is_empty() {
             return None;
         }
         let mut commands = BTreeMap::<&str, String>::new();
-        for (key, _) in strays.iter().take(NAMED) {
+        for (key, _) in foreign_pods.iter().take(NAMED) {
             let (namespace, name) = key.split_once('/')?;
             let command = commands.entry(namespace);
             let command = command.or_insert_with(|| format!("kubectl -n {namespace} delete pod"));
             command.push(' ');
             command.push_str(name);
         }
-        let named = strays.iter().map(|(key, ips)| {
+        let named = foreign_pods.iter().map(|(key, ips)| {
             let at = ips.first().map(|ip| format!(" ({ip})")).unwrap_or_default();
             format!("{key}{at}")
         });
         let commands: Vec<String> = commands.into_values().map(|run| format!("`{run}`")).collect();
         Some(Condition::new(
             Health::Degraded,
-            "ForeignPod",
+            Reason::ForeignPod,
             format!(
                 "pods here are on another network, where those of other nodes do not reach them: {}",
                 first_of(named, NAMED)
@@ -100,22 +101,22 @@ mod tests {
         ] {
             places.take(&op);
         }
-        assert_eq!(places.strays(&ranges), None);
+        assert_eq!(places.foreign_pods(&ranges), None);
         places.take(&local("dns", "10.85.0.2"));
-        let found = places.strays(&ranges).unwrap();
+        let found = places.foreign_pods(&ranges).unwrap();
         assert!(found.message.ends_with("kube-system/dns (10.85.0.2)"), "{found:?}");
         assert!(found.hint.ends_with("`kubectl -n kube-system delete pod dns`"), "{found:?}");
-        assert_eq!(places.strays(&[]), None, "no cluster yet");
+        assert_eq!(places.foreign_pods(&[]), None, "no cluster yet");
         for n in 0..6 {
             places.take(&local(&format!("more-{n}"), "10.85.0.3"));
         }
-        let found = places.strays(&ranges).unwrap();
+        let found = places.foreign_pods(&ranges).unwrap();
         assert!(found.message.ends_with("2 more") && found.hint.contains("more-3"), "{found:?}");
         // Made anew on another node.
         for name in ["dns", "more-0", "more-1", "more-2", "more-3", "more-4"] {
             places.take(&put(Source::OtherPods, name, "10.40.0.1", false, "Running"));
         }
         places.take(&Op::Remove(Source::LocalPods, "kube-system/more-5".into()));
-        assert_eq!(places.strays(&ranges), None);
+        assert_eq!(places.foreign_pods(&ranges), None);
     }
 }

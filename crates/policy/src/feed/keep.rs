@@ -5,14 +5,13 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Health, Reason};
 
 use super::core::{Source, SourceState};
 use super::{Feed, Shared, State, memory};
-use weft_host::files;
-use weft_host::lock;
 use weft_host::machine::now_ms;
 use weft_host::rate_limit::TokenBucket;
+use weft_host::{files, lock};
 
 /// File below `STATE_DIR`, readable by its owner alone.
 pub const FILE: &str = "policy.json";
@@ -91,7 +90,7 @@ impl Kept {
         let (_, why) = self.trouble.as_ref()?;
         Some(Condition::new(
             Health::Degraded,
-            "PolicyNotKept",
+            Reason::PolicyNotKept,
             format!(
                 "what is known of policy cannot be written to {why}; it is enforced all the same"
             ),
@@ -224,7 +223,10 @@ mod tests {
         kept.outcome(2, after(10), path, Err(io::Error::from(io::ErrorKind::StorageFull)));
         assert!(!kept.due(2, after(39)) && kept.due(2, after(40)));
         let told = kept.condition().unwrap();
-        assert!(told.reason == "PolicyNotKept" && told.message.contains("policy.json"), "{told:?}");
+        assert!(
+            told.reason == Reason::PolicyNotKept && told.message.contains("policy.json"),
+            "{told:?}"
+        );
         kept.outcome(2, after(40), path, Ok(4000));
         assert!(kept.condition().is_none());
     }

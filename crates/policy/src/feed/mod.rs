@@ -44,6 +44,7 @@ use crate::objects::network::Peer;
 use crate::objects::{ClusterPolicy, Namespace, NetworkPolicy, Node, Pod, PodRef};
 use crate::world::Change;
 use weft_host::lock;
+use weft_host::machine::spawn_in;
 use weft_kube::pace;
 use weft_kube::watch::{self, Asked, Collection, Heard, Versioned};
 
@@ -245,9 +246,9 @@ impl Feed {
 
     /// Pods of this node that are not in the pod network `ranges`. What an earlier life knew does
     /// not tell whose pods they are.
-    pub fn strays(&self, ranges: &[IpNet]) -> Option<Condition> {
+    pub fn foreign_pods(&self, ranges: &[IpNet]) -> Option<Condition> {
         let state = self.shared.state();
-        state.memory.places.strays(ranges).filter(|_| state.recalled.is_none())
+        state.memory.places.foreign_pods(ranges).filter(|_| state.recalled.is_none())
     }
 
     /// Follows the API server for ever. `memory` is the file of an earlier life,
@@ -268,8 +269,8 @@ impl Feed {
         }
         let (tell, mut told) = mpsc::channel(QUEUE);
         let mut watches = JoinSet::new();
-        watches.spawn(scout::run(api.clone(), Arc::clone(&self.shared)));
-        watches.spawn(unsupported::run(api.clone(), Arc::clone(&self.shared)));
+        spawn_in(&mut watches, scout::run(api.clone(), Arc::clone(&self.shared)));
+        spawn_in(&mut watches, unsupported::run(api.clone(), Arc::clone(&self.shared)));
         let mut followed = BTreeMap::new();
         let mut start = Core::<Known>::new().1;
         let mut messages = Vec::with_capacity(QUEUE);
@@ -326,35 +327,45 @@ fn follow(
 ) -> AbortHandle {
     let collection = collection(source, node);
     match source {
-        Source::LocalPods => watches.spawn(watch::follow(api, collection, tell, move |heard| {
-            (source, objects(source, heard, |pod, text| Some(Known::pod(pod, text))))
-        })),
+        Source::LocalPods => spawn_in(
+            watches,
+            watch::follow(api, collection, tell, move |heard| {
+                (source, objects(source, heard, |pod, text| Some(Known::pod(pod, text))))
+            }),
+        ),
         Source::OtherPods => {
             let watch = watch::follow(api, collection, tell, move |heard| {
                 (source, objects(source, heard, placed))
             });
-            watches.spawn(after(pause, watch))
+            spawn_in(watches, after(pause, watch))
         }
-        Source::Namespaces => watches.spawn(watch::follow(api, collection, tell, move |heard| {
-            (source, objects(source, heard, |one, text| Some(Known::namespace(one, text))))
-        })),
+        Source::Namespaces => spawn_in(
+            watches,
+            watch::follow(api, collection, tell, move |heard| {
+                (source, objects(source, heard, |one, text| Some(Known::namespace(one, text))))
+            }),
+        ),
         Source::Nodes => {
             let watch = watch::follow(api, collection, tell, move |heard| {
                 (source, objects(source, heard, |node, text| Some(Known::node(node, text))))
             });
-            watches.spawn(after(pause, watch))
+            spawn_in(watches, after(pause, watch))
         }
-        Source::Policies => watches.spawn(watch::follow(api, collection, tell, move |heard| {
-            (source, objects(source, heard, |policy, text| Some(Known::policy(policy, text))))
-        })),
-        Source::ClusterPolicies => {
-            watches.spawn(watch::follow(api, collection, tell, move |heard: Heard<Item<_>>| {
+        Source::Policies => spawn_in(
+            watches,
+            watch::follow(api, collection, tell, move |heard| {
+                (source, objects(source, heard, |policy, text| Some(Known::policy(policy, text))))
+            }),
+        ),
+        Source::ClusterPolicies => spawn_in(
+            watches,
+            watch::follow(api, collection, tell, move |heard: Heard<Item<_>>| {
                 if let Heard::Gone(item) = &heard {
                     readings.forget(&item.key);
                 }
                 (source, objects(source, heard, |policy, text| Some(readings.read(policy, text))))
-            }))
-        }
+            }),
+        ),
     }
 }
 

@@ -2,8 +2,7 @@
 
 use std::time::Instant;
 
-use serde::Serialize;
-use weft_proto::api::{Condition, Health, PolicySource};
+use weft_proto::api::{Condition, Health, PolicySource, Reason};
 
 use super::core::{Source, SourceState};
 use weft_kube::remedy;
@@ -74,7 +73,7 @@ impl Source {
 }
 
 /// The feed.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FeedStatus {
     /// All that the API server knows and that can matter was handed over.
     pub synced: bool,
@@ -84,7 +83,6 @@ pub struct FeedStatus {
     /// Collections that are followed.
     pub sources: Vec<PolicySource>,
     /// What an operator should know.
-    #[serde(skip)]
     pub conditions: Vec<Condition>,
 }
 
@@ -147,7 +145,7 @@ fn conditions(state: &str, sources: &[SourceState], now: Instant) -> Vec<Conditi
         rules.dedup();
         all.push(Condition::new(
             Health::Degraded,
-            "PolicyDenied",
+            Reason::PolicyDenied,
             format!("the API server lets this agent not read {}; {state}", names.join(", ")),
             format!("add to ClusterRole weft: {}", rules.join(", ")),
         ));
@@ -155,7 +153,7 @@ fn conditions(state: &str, sources: &[SourceState], now: Instant) -> Vec<Conditi
     for lost in sources.iter().filter(|s| s.lost) {
         all.push(Condition::new(
             Health::Degraded,
-            "PolicyNotServed",
+            Reason::PolicyNotServed,
             format!(
                 "the API server does not serve {} any more: those that were known are not enforced",
                 lost.source.name()
@@ -176,7 +174,7 @@ fn conditions(state: &str, sources: &[SourceState], now: Instant) -> Vec<Conditi
         let why = words(failure);
         all.push(Condition::new(
             Health::Degraded,
-            "PolicyStale",
+            Reason::PolicyStale,
             format!(
                 "{} cannot be followed since {seconds} s ({why}); {state}",
                 source.source.name(),
@@ -219,7 +217,7 @@ mod tests {
         let told = at(20);
         assert_eq!(told.conditions.len(), 1);
         let condition = &told.conditions[0];
-        assert_eq!(condition.reason, "PolicyDenied");
+        assert_eq!(condition.reason, Reason::PolicyDenied);
         assert!(condition.message.contains("NetworkPolicies"), "{condition:?}");
         assert!(condition.hint.contains("networkpolicies"), "{condition:?}");
         assert_eq!(told.sources[0].why.as_deref(), Some("denied: forbidden"));
@@ -233,8 +231,8 @@ mod tests {
             let told = status(true, None, &[source], Instant::now() + Duration::from_secs(90));
             told.conditions.into_iter().map(|c| c.reason).collect::<Vec<_>>()
         };
-        assert_eq!(told(true), ["PolicyNotServed"]);
-        assert_eq!(told(false), ["PolicyStale"], "they are still enforced");
+        assert_eq!(told(true), [Reason::PolicyNotServed]);
+        assert_eq!(told(false), [Reason::PolicyStale], "they are still enforced");
     }
 
     #[test]
@@ -245,7 +243,7 @@ mod tests {
         let at = |s| status(true, None, &sources, since + Duration::from_secs(s));
         assert!(at(59).conditions.is_empty());
         let told = at(61);
-        assert_eq!(told.conditions[0].reason, "PolicyStale");
+        assert_eq!(told.conditions[0].reason, Reason::PolicyStale);
         assert_eq!(told.sources[0].failing_s, Some(61));
         assert!(told.sources[1].why.is_none());
         // The server is there, but this agent is a stranger to it.

@@ -12,7 +12,7 @@ use kube::core::{ObjectList, PartialObjectMeta, Request};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
-use weft_proto::api::{Condition, Health};
+use weft_proto::api::{Condition, Health, Reason};
 
 use super::Shared;
 use weft_kube::pace;
@@ -160,8 +160,9 @@ fn condition(found: &Found) -> Option<Condition> {
             names.join(" ")
         ));
     }
-    (!what.is_empty())
-        .then(|| Condition::new(health, "PolicyUnsupported", what.join("; "), hints.join("; ")))
+    (!what.is_empty()).then(|| {
+        Condition::new(health, Reason::PolicyUnsupported, what.join("; "), hints.join("; "))
+    })
 }
 
 fn is_or_are(named: &[String]) -> String {

@@ -2,6 +2,8 @@
 
 use std::net::IpAddr;
 
+use weft_proto::Family;
+
 use super::model::{Key, Shape};
 use crate::state::{ChainId, Direction, Element, SetId, SetKind};
 use weft_netlink::nft::expr::octets;
@@ -21,51 +23,26 @@ const SOURCES: u32 = 1024;
 /// And how long after their last packet, in milliseconds.
 const SOURCE_SILENT: u32 = 10_000;
 
-/// An address family.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Fam {
-    V4,
-    V6,
+/// `base4` or `base6`.
+pub(crate) fn name(base: &str, family: Family) -> String {
+    format!("{base}{}", family.version())
 }
 
-impl Fam {
-    pub(crate) const BOTH: [Self; 2] = [Self::V4, Self::V6];
-
-    pub(crate) fn of(ip: IpAddr) -> Self {
-        if ip.is_ipv6() { Self::V6 } else { Self::V4 }
-    }
-
-    pub(crate) fn is_v6(self) -> bool {
-        self == Self::V6
-    }
-
-    pub(crate) fn digit(self) -> char {
-        if self.is_v6() { '6' } else { '4' }
-    }
-
-    /// Bytes of an address.
-    fn len(self) -> u32 {
-        if self.is_v6() { 16 } else { 4 }
-    }
-
-    fn kind(self) -> u32 {
-        if self.is_v6() { IPV6 } else { IPV4 }
-    }
-
-    /// `base4` or `base6`.
-    pub(crate) fn name(self, base: &str) -> String {
-        format!("{base}{}", self.digit())
+fn address_type(family: Family) -> u32 {
+    match family {
+        Family::V4 => IPV4,
+        Family::V6 => IPV6,
     }
 }
 
 /// The kernel's name of a set of the policy in a family.
-pub(crate) fn set_name(kind: SetKind, fam: Fam, id: &SetId) -> String {
+pub(crate) fn set_name(kind: SetKind, family: Family, id: &SetId) -> String {
     let base = match kind {
         SetKind::Addresses => "pods",
         SetKind::Ranges => "blocks",
         SetKind::Ports => "ports",
     };
-    format!("{base}{}-{}", fam.digit(), id.0)
+    format!("{base}{}-{}", family.version(), id.0)
 }
 
 /// `in` or `out`.
@@ -77,16 +54,16 @@ pub(crate) fn way(direction: Direction) -> &'static str {
 }
 
 /// The kernel's name of a chain of the policy in a family.
-pub(crate) fn chain_name(direction: Direction, fam: Fam, id: &ChainId) -> String {
-    format!("{}{}-{}", way(direction), fam.digit(), id.0)
+pub(crate) fn chain_name(direction: Direction, family: Family, id: &ChainId) -> String {
+    format!("{}{}-{}", way(direction), family.version(), id.0)
 }
 
 /// Form of a set of the policy.
-pub(crate) fn shape(kind: SetKind, fam: Fam) -> Shape {
+pub(crate) fn shape(kind: SetKind, family: Family) -> Shape {
     let plain = Shape {
         flags: 0,
-        key_type: fam.kind(),
-        key: fam.len(),
+        key_type: address_type(family),
+        key: family.address_len() as u32,
         verdicts: false,
         counted: false,
         size: 0,
@@ -96,30 +73,31 @@ pub(crate) fn shape(kind: SetKind, fam: Fam) -> Shape {
         SetKind::Addresses => plain,
         SetKind::Ranges => Shape { flags: INTERVAL, ..plain },
         SetKind::Ports => {
-            Shape { key_type: concat(&[fam.kind(), PROTO, PORT]), key: fam.len() + 8, ..plain }
+            Shape { key_type: concat(&[plain.key_type, PROTO, PORT]), key: plain.key + 8, ..plain }
         }
     }
 }
 
 /// Addresses.
-pub(crate) fn addresses(fam: Fam) -> Shape {
-    shape(SetKind::Addresses, fam)
+pub(crate) fn addresses(family: Family) -> Shape {
+    shape(SetKind::Addresses, family)
 }
 
 /// Local address to chain.
-pub(crate) fn verdicts(fam: Fam) -> Shape {
-    Shape { flags: MAP, verdicts: true, ..shape(SetKind::Addresses, fam) }
+pub(crate) fn verdicts(family: Family) -> Shape {
+    Shape { flags: MAP, verdicts: true, ..shape(SetKind::Addresses, family) }
 }
 
 /// Local addresses that count what is refused.
-pub(crate) fn counted(fam: Fam) -> Shape {
-    Shape { counted: true, ..shape(SetKind::Addresses, fam) }
+pub(crate) fn counted(family: Family) -> Shape {
+    Shape { counted: true, ..shape(SetKind::Addresses, family) }
 }
 
 /// Pairs of addresses.
-pub(crate) fn pairs(fam: Fam) -> Shape {
-    let key_type = concat(&[fam.kind(), fam.kind()]);
-    Shape { key_type, key: fam.len() * 2, ..shape(SetKind::Addresses, fam) }
+pub(crate) fn pairs(family: Family) -> Shape {
+    let plain = addresses(family);
+    let key_type = concat(&[plain.key_type, plain.key_type]);
+    Shape { key_type, key: plain.key * 2, ..plain }
 }
 
 /// Refused packets by protocol and port, filled by the kernel.
@@ -135,12 +113,12 @@ pub(crate) fn refused_ports() -> Shape {
 }
 
 /// Sources of refused packets, each with its limit, filled by the kernel.
-pub(crate) fn limited(fam: Fam) -> Shape {
+pub(crate) fn limited(family: Family) -> Shape {
     Shape {
         flags: DYNAMIC | TIMEOUT,
         size: SOURCES,
         silent: SOURCE_SILENT,
-        ..shape(SetKind::Addresses, fam)
+        ..shape(SetKind::Addresses, family)
     }
 }
 
@@ -151,7 +129,7 @@ pub(crate) fn port_ranges() -> Shape {
 
 /// Protocol numbers.
 pub(crate) fn protocols() -> Shape {
-    Shape { key_type: PROTO, key: 1, ..shape(SetKind::Addresses, Fam::V4) }
+    Shape { key_type: PROTO, key: 1, ..shape(SetKind::Addresses, Family::V4) }
 }
 
 fn key(bytes: Vec<u8>) -> Key {
@@ -200,18 +178,18 @@ fn range_keys(first: Vec<u8>, after: Option<Vec<u8>>) -> impl Iterator<Item = Ke
 }
 
 /// The keys of an element of the policy, one or, for a range, two.
-pub(crate) fn keys(element: &Element) -> (Fam, Vec<Key>) {
+pub(crate) fn keys(element: &Element) -> (Family, Vec<Key>) {
     match element {
-        Element::Address(ip) => (Fam::of(*ip), vec![address_key(*ip)]),
+        Element::Address(ip) => (Family::of(*ip), vec![address_key(*ip)]),
         Element::Port(ip, proto, port) => {
             let mut bytes = octets(*ip);
             bytes.extend([*proto as u8, 0, 0, 0]);
             bytes.extend(port.to_be_bytes());
             bytes.extend([0; 2]);
-            (Fam::of(*ip), vec![key(bytes)])
+            (Family::of(*ip), vec![key(bytes)])
         }
         Element::Range(first, last) => {
-            (Fam::of(*first), range_keys(octets(*first), after(*last)).collect())
+            (Family::of(*first), range_keys(octets(*first), after(*last)).collect())
         }
     }
 }

@@ -18,7 +18,9 @@
 //! They are there only while somebody needs them: every packet pays for them. They come and go in
 //! the transaction that brings the first restricted pod and takes the last.
 
-use super::elements::Fam;
+use weft_proto::Family;
+
+use super::elements::name;
 use super::layout::{near_name, to_chain};
 use super::model::{Body, Desired};
 use crate::state::Slot;
@@ -58,10 +60,11 @@ impl Needs {
 
 /// Puts the base chains in that are needed, and takes out the others.
 pub(crate) fn settle(out: &mut Desired) {
-    let any = |name: fn(Fam) -> String| {
-        let filled =
-            |fam: Fam| out.sets.get(&name(fam)).is_some_and(|set| !set.elements.is_empty());
-        Fam::BOTH.into_iter().any(filled)
+    let any = |name: fn(Family) -> String| {
+        let filled = |family: Family| {
+            out.sets.get(&name(family)).is_some_and(|set| !set.elements.is_empty())
+        };
+        Family::ALL.into_iter().any(filled)
     };
     let needs = Needs { restricted: any(super::layout::itself), near: any(near_name) };
     ENTRIES.iter().for_each(|name| drop(out.chains.remove(*name)));
@@ -73,13 +76,13 @@ fn body(hook: u32, priority: i32, rules: Vec<Rule>) -> Body {
     Body { hook: Some(hook), rules: rules.into_iter().map(Rule::build).collect() }
 }
 
-fn judged(fam: Fam) -> Rule {
-    Rule::default().family(fam.is_v6()).verdict(GOTO, Some(&fam.name("judge")))
+fn judged(family: Family) -> Rule {
+    Rule::default().family(family).verdict(GOTO, Some(&name("judge", family)))
 }
 
 fn forward() -> Body {
     let established = Rule::default().established().verdict(ACCEPT, None);
-    body(FORWARD, 0, [established].into_iter().chain(Fam::BOTH.map(judged)).collect())
+    body(FORWARD, 0, [established].into_iter().chain(Family::ALL.map(judged)).collect())
 }
 
 fn output() -> Body {
@@ -89,7 +92,7 @@ fn output() -> Body {
         Rule::default().tcp_not_opening().verdict(JUMP, Some(LOST)),
         Rule::default().source_local().verdict(ACCEPT, None),
     ];
-    body(LOCAL_OUT, 0, own.into_iter().chain(Fam::BOTH.map(judged)).collect())
+    body(LOCAL_OUT, 0, own.into_iter().chain(Family::ALL.map(judged)).collect())
 }
 
 fn input() -> Body {
@@ -97,20 +100,20 @@ fn input() -> Body {
         Rule::default().established_or_untracked().verdict(ACCEPT, None),
         Rule::default().tcp_not_opening().verdict(GOTO, Some(LOST)),
     ];
-    let by_source = Fam::BOTH.map(|fam| to_chain(Slot::ClusterEgress, fam));
+    let by_source = Family::ALL.map(|family| to_chain(Slot::ClusterEgress, family));
     body(LOCAL_IN, AFTER_IPVS, own.into_iter().chain(by_source).collect())
 }
 
 /// A connection to this node whose entry was dropped, because a policy forbids it now, must not go
 /// on as one that the node has opened: the next packet of either end would make it that.
 pub(super) fn lost() -> Vec<Rule> {
-    let refuse = |(fam, from_pod): (Fam, bool)| {
+    let refuse = |(family, from_pod): (Family, bool)| {
         Rule::default()
-            .family(fam.is_v6())
-            .load_address(from_pod, fam.is_v6(), REG)
-            .lookup(&near_name(fam), REG, None)
+            .family(family)
+            .load_address(from_pod, family, REG)
+            .lookup(&near_name(family), REG, None)
             .verdict(GOTO, Some("refuse-stray"))
     };
-    let ends = Fam::BOTH.into_iter().flat_map(|fam| [(fam, true), (fam, false)]);
+    let ends = Family::ALL.into_iter().flat_map(|family| [(family, true), (family, false)]);
     ends.map(refuse).collect()
 }

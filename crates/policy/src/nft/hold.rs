@@ -8,7 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::elements::{Fam, holder};
+use weft_proto::Family;
+
+use super::elements::holder;
 use super::entries::{ENTRIES, settle};
 use super::layout::{base, deny_name, elements_for, enter, map_name, membership};
 use super::model::{Desired, Edit, Key, Observed, Set, diff};
@@ -29,9 +31,9 @@ impl Held {
     /// What is found.
     pub(crate) fn of(observed: &Observed) -> Self {
         let mut out = Self { blank: !observed.live, ..Self::default() };
-        for fam in Fam::BOTH {
+        for family in Family::ALL {
             for slot in Slot::ALL {
-                let Some(map) = observed.sets.get(&map_name(slot, fam)) else { continue };
+                let Some(map) = observed.sets.get(&map_name(slot, family)) else { continue };
                 for (key, chain) in &map.elements {
                     if let Some(ip) = weft_netlink::codec::ip(&key.bytes) {
                         out.verdicts.insert((ip, slot), chain.clone());
@@ -45,7 +47,7 @@ impl Held {
     /// A new pod of which nothing is known: nothing is allowed.
     pub(crate) fn close(&mut self, ip: IpAddr) {
         for slot in Slot::ALL {
-            self.verdicts.insert((ip, slot), deny(slot, Fam::of(ip)));
+            self.verdicts.insert((ip, slot), deny(slot, Family::of(ip)));
         }
     }
 
@@ -121,7 +123,7 @@ impl Held {
     /// Enters the verdicts that are kept.
     fn place(&self, out: &mut Desired, there: impl Fn(&str) -> bool) {
         for ((ip, slot), chain) in &self.verdicts {
-            let chain = if there(chain) { chain.clone() } else { deny(*slot, Fam::of(*ip)) };
+            let chain = if there(chain) { chain.clone() } else { deny(*slot, Family::of(*ip)) };
             enter(out, membership(*ip).into_iter().map(|at| (at, String::new())));
             enter(out, elements_for(*ip, *slot, chain));
         }
@@ -194,6 +196,6 @@ fn common<T: Clone, U>(
     both.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
-fn deny(slot: Slot, fam: Fam) -> String {
-    deny_name(slot.direction(), fam)
+fn deny(slot: Slot, family: Family) -> String {
+    deny_name(slot.direction(), family)
 }

@@ -6,7 +6,6 @@ use std::sync::Once;
 use super::TABLE;
 use super::layout::reset;
 use super::model::{Body, Edit, Elements, Key, Observed, Set, Shape};
-use crate::engine::Count;
 use weft_netlink::codec::{F_APPEND, F_CREATE, Writer, attr, be32, text};
 use weft_netlink::nft::batch::{
     Batch, DELCHAIN, DELRULE, DELSET, DELSETELEM, GETSET, GETTABLE, INET, NEWCHAIN, NEWRULE,
@@ -188,7 +187,7 @@ fn read_once(socket: &mut Requests) -> Result<Observed, Refused> {
     Ok(out)
 }
 
-pub(crate) fn parse_set(body: &[u8]) -> Option<(String, Shape)> {
+pub fn parse_set(body: &[u8]) -> Option<(String, Shape)> {
     let number = |kind| attr(body, kind).and_then(be32).unwrap_or_default();
     let expression = attr(body, 17).and_then(|e| attr(e, 1)).map(text);
     let shape = Shape {
@@ -214,7 +213,7 @@ fn elements<T>(
     Ok(out)
 }
 
-pub(crate) fn parse_element(element: &[u8]) -> Option<(Key, String)> {
+pub fn parse_element(element: &[u8]) -> Option<(Key, String)> {
     let bytes = attr(element, 1).and_then(|key| attr(key, 1))?;
     let end = attr(element, 3).and_then(be32).unwrap_or(0) & INTERVAL_END != 0;
     let value = attr(element, 2).and_then(|data| attr(data, 2)).map(verdict).unwrap_or_default();
@@ -231,11 +230,11 @@ fn verdict(data: &[u8]) -> String {
     }
 }
 
-/// What the elements of a set have counted, by key.
+/// How many packets the elements of a set have counted, by key.
 pub(crate) fn counts(
     socket: &mut Requests,
     set: &str,
-) -> Result<BTreeMap<Box<[u8]>, Count>, Refused> {
+) -> Result<BTreeMap<Box<[u8]>, u64>, Refused> {
     let counted = |element: &[u8]| {
         let key = attr(element, 1).and_then(|key| attr(key, 1))?;
         Some((key.into(), attr(element, 7).and_then(counter).unwrap_or_default()))
@@ -243,13 +242,9 @@ pub(crate) fn counts(
     Ok(elements(socket, set, counted)?.into_iter().collect())
 }
 
-pub(crate) fn counter(expression: &[u8]) -> Option<Count> {
-    let data = attr(expression, 2)?;
-    let number = |kind| {
-        let bytes = attr(data, kind)?.get(..8)?.try_into().ok()?;
-        Some(u64::from_be_bytes(bytes))
-    };
-    Some(Count { bytes: number(1)?, packets: number(2)? })
+pub fn counter(expression: &[u8]) -> Option<u64> {
+    let packets = attr(attr(expression, 2)?, 2)?;
+    Some(u64::from_be_bytes(packets.get(..8)?.try_into().ok()?))
 }
 
 /// Number of the rule sets' generation: the same number, the same rules, of all

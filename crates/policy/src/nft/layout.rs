@@ -18,9 +18,11 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use weft_proto::Family;
+
 use super::LOG_GROUP;
 use super::elements::{
-    Fam, address_key, addresses, chain_name, counted, keys, limited, pair_key, pairs, port_keys,
+    address_key, addresses, chain_name, counted, keys, limited, name, pair_key, pairs, port_keys,
     port_ranges, protocol_key, protocols, refused_ports, set_name, shape, verdicts, way,
 };
 use super::entries::{LOST, lost, settle};
@@ -77,62 +79,66 @@ impl Families {
         Self { v4: self.v4 || more.v4, v6: self.v6 || more.v6 }
     }
 
-    pub(crate) fn has(self, fam: Fam) -> bool {
-        if fam.is_v6() { self.v6 } else { self.v4 }
+    pub(crate) fn has(self, family: Family) -> bool {
+        match family {
+            Family::V4 => self.v4,
+            Family::V6 => self.v6,
+        }
     }
 
-    pub(crate) fn iter(self) -> impl Iterator<Item = Fam> {
-        Fam::BOTH.into_iter().filter(move |fam| self.has(*fam))
+    pub(crate) fn iter(self) -> impl Iterator<Item = Family> {
+        Family::ALL.into_iter().filter(move |family| self.has(*family))
     }
 }
 
 /// Map from local addresses to their chains.
-pub(crate) fn map_name(slot: Slot, fam: Fam) -> String {
-    fam.name(match slot {
+pub(crate) fn map_name(slot: Slot, family: Family) -> String {
+    let base = match slot {
         Slot::Ingress => "ingress",
         Slot::Egress => "egress",
         Slot::ClusterIngress => "cluster-ingress",
         Slot::ClusterEgress => "cluster-egress",
-    })
+    };
+    name(base, family)
 }
 
 /// Set of local addresses that counts what is refused in a direction.
-pub(crate) fn refused_name(direction: Direction, fam: Fam) -> String {
-    fam.name(&format!("refused-{}", way(direction)))
+pub(crate) fn refused_name(direction: Direction, family: Family) -> String {
+    name(&format!("refused-{}", way(direction)), family)
 }
 
 /// Set of sources whose refused packets are limited in the log. Each keeps the limit of the rule
 /// that put it in, so there is a set for each limit; `out`: that of pods on their way out.
-fn logged(fam: Fam, out: bool) -> String {
-    fam.name(if out { "logged-out" } else { "logged" })
+fn logged(family: Family, out: bool) -> String {
+    name(if out { "logged-out" } else { "logged" }, family)
 }
 
 /// Set of restricted addresses, each paired with itself.
-pub(super) fn itself(fam: Fam) -> String {
-    fam.name("itself")
+pub(super) fn itself(family: Family) -> String {
+    name("itself", family)
 }
 
 /// Set of local addresses whose connections to this node are judged. The map that has their chains
 /// cannot be asked whether it has one.
-pub(super) fn near_name(fam: Fam) -> String {
-    fam.name("near")
+pub(super) fn near_name(family: Family) -> String {
+    name("near", family)
 }
 
 /// What a restricted address has in sets, whatever its chains.
 pub(crate) fn membership(ip: IpAddr) -> [(String, Key); 3] {
-    let fam = Fam::of(ip);
+    let family = Family::of(ip);
     [
-        (itself(fam), pair_key(ip)),
-        (refused_name(Direction::Ingress, fam), address_key(ip)),
-        (refused_name(Direction::Egress, fam), address_key(ip)),
+        (itself(family), pair_key(ip)),
+        (refused_name(Direction::Ingress, family), address_key(ip)),
+        (refused_name(Direction::Egress, family), address_key(ip)),
     ]
 }
 
 /// The elements by which an address has a chain.
 pub(crate) fn elements_for(ip: IpAddr, slot: Slot, chain: String) -> impl Iterator<Item = Placed> {
-    let fam = Fam::of(ip);
-    let near = (slot == Slot::ClusterEgress).then(|| (near_name(fam), String::new()));
-    let all = [(map_name(slot, fam), chain)].into_iter().chain(near);
+    let family = Family::of(ip);
+    let near = (slot == Slot::ClusterEgress).then(|| (near_name(family), String::new()));
+    let all = [(map_name(slot, family), chain)].into_iter().chain(near);
     all.map(move |(set, value)| ((set, address_key(ip)), value))
 }
 
@@ -142,7 +148,7 @@ pub(crate) type Placed = ((String, Key), String);
 /// All elements of a restricted address.
 pub(crate) fn elements_of(ip: IpAddr, subject: &Subject) -> impl Iterator<Item = Placed> {
     let chains = subject.chains().flat_map(move |(slot, id)| {
-        elements_for(ip, slot, chain_name(slot.direction(), Fam::of(ip), id))
+        elements_for(ip, slot, chain_name(slot.direction(), Family::of(ip), id))
     });
     membership(ip).into_iter().map(|place| (place, String::new())).chain(chains)
 }
@@ -153,18 +159,18 @@ pub(crate) fn base() -> Desired {
     let mut set = |name: String, shape: Shape, elements: Elements| {
         out.sets.insert(name, Set { shape, elements });
     };
-    for fam in Fam::BOTH {
-        set(itself(fam), pairs(fam), Elements::new());
+    for family in Family::ALL {
+        set(itself(family), pairs(family), Elements::new());
         for is_out in [false, true] {
-            set(logged(fam, is_out), limited(fam), Elements::new());
+            set(logged(family, is_out), limited(family), Elements::new());
         }
         for direction in DIRECTIONS {
-            set(refused_name(direction, fam), counted(fam), Elements::new());
+            set(refused_name(direction, family), counted(family), Elements::new());
         }
         for slot in Slot::ALL {
-            set(map_name(slot, fam), verdicts(fam), Elements::new());
+            set(map_name(slot, family), verdicts(family), Elements::new());
         }
-        set(near_name(fam), addresses(fam), Elements::new());
+        set(near_name(family), addresses(family), Elements::new());
     }
     set(REFUSED_PORTS.to_owned(), refused_ports(), Elements::new());
     let with_ports = WITH_PORTS.map(|proto| (protocol_key(proto), String::new())).into();
@@ -175,19 +181,19 @@ pub(crate) fn base() -> Desired {
     };
     chain(TRACKING.to_owned(), vec![Rule::default().established().verdict(ACCEPT, None)]);
     chain(LOST.to_owned(), lost());
-    for fam in Fam::BOTH {
-        chain(fam.name("judge"), judge(fam));
-        let both = [Slot::ClusterEgress, Slot::ClusterIngress].map(|slot| to_chain(slot, fam));
-        chain(fam.name(TO_ITSELF), both.into());
-        chain(fam.name(STRAY), stray(fam));
+    for family in Family::ALL {
+        chain(name("judge", family), judge(family));
+        let both = [Slot::ClusterEgress, Slot::ClusterIngress].map(|slot| to_chain(slot, family));
+        chain(name(TO_ITSELF, family), both.into());
+        chain(name(STRAY, family), stray(family));
         for direction in DIRECTIONS {
-            let count = own(Rule::default().family(fam.is_v6()), direction, fam).lookup(
-                &refused_name(direction, fam),
+            let count = own(Rule::default().family(family), direction, family).lookup(
+                &refused_name(direction, family),
                 REG,
                 None,
             );
             let on = Rule::default().verdict(GOTO, Some(&format!("refuse-{}", way(direction))));
-            chain(deny_name(direction, fam), vec![count, on]);
+            chain(deny_name(direction, family), vec![count, on]);
         }
     }
     for (what, ports) in [("in", true), ("out", true), (STRAY, false)] {
@@ -200,7 +206,7 @@ pub(crate) fn base() -> Desired {
                 .count_in(REFUSED_PORTS, REG);
             rules.push(count);
         }
-        rules.extend(Fam::BOTH.map(|fam| log(fam, what)));
+        rules.extend(Family::ALL.map(|family| log(family, what)));
         if what == STRAY {
             rules.push(reset());
         }
@@ -212,13 +218,13 @@ pub(crate) fn base() -> Desired {
 
 /// Tells of a packet, unless there are too many: first of its source, so that one that floods
 /// does not hide what is refused to others.
-fn log(fam: Fam, what: &str) -> Rule {
+fn log(family: Family, what: &str) -> Rule {
     let out = what == way(Direction::Egress);
     let (per_second, burst) = if out { OF_ONE_OUT } else { OF_ONE };
     Rule::default()
-        .family(fam.is_v6())
-        .load_address(true, fam.is_v6(), REG)
-        .limit_in(&logged(fam, out), REG, per_second, burst)
+        .family(family)
+        .load_address(true, family, REG)
+        .limit_in(&logged(family, out), REG, per_second, burst)
         .limit(LOGS_PER_SECOND, LOG_BURST)
         .log(&format!("{PREFIX}{what}"), LOG_GROUP, LOG_BYTES)
 }
@@ -230,43 +236,47 @@ pub(crate) fn reset() -> Rule {
     Rule::default().beginning().reset()
 }
 
-pub(crate) fn deny_name(direction: Direction, fam: Fam) -> String {
-    fam.name(&format!("deny-{}", way(direction)))
+pub(crate) fn deny_name(direction: Direction, family: Family) -> String {
+    name(&format!("deny-{}", way(direction)), family)
 }
 
 /// Loads the address of the local pod that a direction is about.
-fn own(rule: Rule, direction: Direction, fam: Fam) -> Rule {
-    rule.load_address(direction == Direction::Egress, fam.is_v6(), REG)
+fn own(rule: Rule, direction: Direction, family: Family) -> Rule {
+    rule.load_address(direction == Direction::Egress, family, REG)
 }
 
 /// Leads to the chain that the local pod has for these connections.
-pub(super) fn to_chain(slot: Slot, fam: Fam) -> Rule {
-    own(Rule::default().family(fam.is_v6()), slot.direction(), fam).lookup(
-        &map_name(slot, fam),
+pub(super) fn to_chain(slot: Slot, family: Family) -> Rule {
+    own(Rule::default().family(family), slot.direction(), family).lookup(
+        &map_name(slot, family),
         REG,
         Some(0),
     )
 }
 
-fn judge(fam: Fam) -> Vec<Rule> {
-    let v6 = fam.is_v6();
-    let words = if v6 { 4 } else { 1 };
-    let same = Rule::default()
-        .family(v6)
-        .load_address(true, v6, REG)
-        .load_address(false, v6, REG + words)
-        .lookup(&itself(fam), REG, None)
-        .verdict(GOTO, Some(&fam.name(TO_ITSELF)));
-    // A connection whose conntrack entry was dropped must not come back the
-    // other way round, as one that the pod has opened.
-    let stray = Rule::default().tcp_not_opening().verdict(JUMP, Some(&fam.name(STRAY)));
-    vec![same, stray, to_chain(Slot::Egress, fam), to_chain(Slot::Ingress, fam)]
+/// Registers of four bytes that an address takes.
+fn words(family: Family) -> u32 {
+    family.address_len() as u32 / 4
 }
 
-fn stray(fam: Fam) -> Vec<Rule> {
+fn judge(family: Family) -> Vec<Rule> {
+    let words = words(family);
+    let same = Rule::default()
+        .family(family)
+        .load_address(true, family, REG)
+        .load_address(false, family, REG + words)
+        .lookup(&itself(family), REG, None)
+        .verdict(GOTO, Some(&name(TO_ITSELF, family)));
+    // A connection whose conntrack entry was dropped must not come back the
+    // other way round, as one that the pod has opened.
+    let stray = Rule::default().tcp_not_opening().verdict(JUMP, Some(&name(STRAY, family)));
+    vec![same, stray, to_chain(Slot::Egress, family), to_chain(Slot::Ingress, family)]
+}
+
+fn stray(family: Family) -> Vec<Rule> {
     let refuse = |direction| {
-        own(Rule::default().family(fam.is_v6()), direction, fam)
-            .lookup(&refused_name(direction, fam), REG, None)
+        own(Rule::default().family(family), direction, family)
+            .lookup(&refused_name(direction, family), REG, None)
             .verdict(GOTO, Some("refuse-stray"))
     };
     DIRECTIONS.map(refuse).into()
@@ -278,8 +288,8 @@ pub(crate) type Kinds<'a> = dyn Fn(&SetId) -> Option<SetKind> + 'a;
 /// The chains of the kernel for one of the policy, and the sets that are theirs alone. A set that
 /// `kinds` does not know holds nothing: rules of it match nothing, unless they refuse; those match
 /// everything.
-pub(crate) fn chains(id: &ChainId, chain: &Chain, fam: Fam, kinds: &Kinds<'_>) -> Desired {
-    let name = chain_name(chain.direction, fam, id);
+pub(crate) fn chains(id: &ChainId, chain: &Chain, family: Family, kinds: &Kinds<'_>) -> Desired {
+    let name = chain_name(chain.direction, family, id);
     let main_name = format!("{name}.main");
     let mut out = Desired::default();
     let mut write = |tier: &str, rules: &[crate::state::Rule]| -> Vec<Vec<u8>> {
@@ -287,9 +297,9 @@ pub(crate) fn chains(id: &ChainId, chain: &Chain, fam: Fam, kinds: &Kinds<'_>) -
         // Rules for the same ports follow each other, and share their sets.
         for (at, alike) in rules.chunk_by(|one, next| one.ports == next.ports).enumerate() {
             let ports = at_ports(&alike[0].ports, &format!("{name}.{tier}{at}"), &mut out.sets);
-            let rules = alike
-                .iter()
-                .flat_map(|rule| rule_for(rule, &ports, chain.direction, fam, &main_name, kinds));
+            let rules = alike.iter().flat_map(|rule| {
+                rule_for(rule, &ports, chain.direction, family, &main_name, kinds)
+            });
             written.extend(rules);
         }
         written
@@ -297,7 +307,7 @@ pub(crate) fn chains(id: &ChainId, chain: &Chain, fam: Fam, kinds: &Kinds<'_>) -
     let mut main = write("main", &chain.main);
     let mut admin = write("admin", &chain.admin);
     if chain.end != Action::Accept {
-        main.push(refuse(Rule::default(), chain.direction, fam).build());
+        main.push(refuse(Rule::default(), chain.direction, family).build());
     }
     if chain.admin.iter().any(|rule| rule.action == Action::Pass) {
         admin.push(Rule::default().verdict(GOTO, Some(&main_name)).build());
@@ -336,15 +346,15 @@ fn at_ports(ports: &Ports, set: &str, sets: &mut BTreeMap<String, Set>) -> Vec<A
     list.chunk_by(|one, next| one.0 == next.0).map(of_one).collect()
 }
 
-fn refuse(rule: Rule, direction: Direction, fam: Fam) -> Rule {
-    rule.verdict(GOTO, Some(&deny_name(direction, fam)))
+fn refuse(rule: Rule, direction: Direction, family: Family) -> Rule {
+    rule.verdict(GOTO, Some(&deny_name(direction, family)))
 }
 
 fn rule_for(
     rule: &crate::state::Rule,
     ports: &[AtPorts],
     direction: Direction,
-    fam: Fam,
+    family: Family,
     main: &str,
     kinds: &Kinds<'_>,
 ) -> Vec<Vec<u8>> {
@@ -361,22 +371,22 @@ fn rule_for(
         if let Peers::Set(id) = &rule.peers {
             let kind = kinds(id)?;
             out = out
-                .family(fam.is_v6())
-                .load_address(direction == Direction::Ingress, fam.is_v6(), REG)
-                .lookup(&set_name(kind, fam, id), REG, None);
+                .family(family)
+                .load_address(direction == Direction::Ingress, family, REG)
+                .lookup(&set_name(kind, family, id), REG, None);
         }
         if let Ports::PerDestination(id) = &rule.ports {
-            let words = if fam.is_v6() { 4 } else { 1 };
+            let words = words(family);
             out = out
-                .family(fam.is_v6())
+                .family(family)
                 .load_l4proto(REG + words)
-                .load_address(false, fam.is_v6(), REG)
+                .load_address(false, family, REG)
                 .load_dport(REG + words + 1)
-                .lookup(&set_name(kinds(id)?, fam, id), REG, None);
+                .lookup(&set_name(kinds(id)?, family, id), REG, None);
         }
         Some(match rule.action {
             Action::Accept => out.verdict(RETURN, None),
-            Action::Deny => refuse(out, direction, fam),
+            Action::Deny => refuse(out, direction, family),
             Action::Pass => out.verdict(GOTO, Some(main)),
         })
     };
@@ -387,25 +397,29 @@ fn rule_for(
 pub(crate) fn layout(state: &PolicyState, families: Families) -> Desired {
     let mut out = base();
     for (id, (kind, members)) in &state.sets {
-        let mut found: BTreeMap<Fam, Elements> = BTreeMap::new();
-        for (fam, keys) in members.iter().map(keys) {
-            found.entry(fam).or_default().extend(keys.into_iter().map(|key| (key, String::new())));
+        let mut found: BTreeMap<Family, Elements> = BTreeMap::new();
+        for (family, keys) in members.iter().map(keys) {
+            found
+                .entry(family)
+                .or_default()
+                .extend(keys.into_iter().map(|key| (key, String::new())));
         }
-        for fam in families.iter() {
-            let elements = found.remove(&fam).unwrap_or_default();
-            out.sets.insert(set_name(*kind, fam, id), Set { shape: shape(*kind, fam), elements });
+        for family in families.iter() {
+            let elements = found.remove(&family).unwrap_or_default();
+            out.sets
+                .insert(set_name(*kind, family, id), Set { shape: shape(*kind, family), elements });
         }
     }
     let kinds = |id: &SetId| state.sets.get(id).map(|(kind, _)| *kind);
     for (id, chain) in &state.chains {
-        for fam in families.iter() {
-            let made = chains(id, chain, fam, &kinds);
+        for family in families.iter() {
+            let made = chains(id, chain, family, &kinds);
             out.chains.extend(made.chains);
             out.sets.extend(made.sets);
         }
     }
     for (ip, subject) in &state.subjects {
-        if families.has(Fam::of(*ip)) {
+        if families.has(Family::of(*ip)) {
             enter(&mut out, elements_of(*ip, subject));
         }
     }

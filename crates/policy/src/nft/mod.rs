@@ -10,7 +10,7 @@
 pub(crate) mod elements;
 pub(crate) mod entries;
 pub(crate) mod hold;
-pub(crate) mod kernel;
+pub mod kernel;
 pub(crate) mod layout;
 pub(crate) mod model;
 pub(crate) mod track;

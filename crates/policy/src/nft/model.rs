@@ -8,7 +8,7 @@ use weft_netlink::nft::types::{Chain, Hook};
 
 /// Form of a set or map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Shape {
+pub struct Shape {
     /// `NFT_SET_*`.
     pub flags: u32,
     /// Key type as userspace numbers it. For listing only, and not compared.
@@ -45,7 +45,7 @@ impl Shape {
 
 /// Key of an element; in interval sets `end` marks the first key after an interval.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Key {
+pub struct Key {
     pub bytes: Box<[u8]>,
     pub end: bool,
 }

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::elements::{Fam, keys, set_name, shape};
+use weft_proto::Family;
+
+use super::elements::{keys, set_name, shape};
 use super::entries::Needs;
 use super::layout::{Families, Placed, chains, elements_of};
 use super::model::Edit;
@@ -36,8 +38,8 @@ impl Tracker {
         let needs = self.needs(families);
         for (id, kind) in &delta.new_sets {
             self.sets.insert(id.clone(), *kind);
-            for fam in families.iter() {
-                edit.new_sets.insert(set_name(*kind, fam, id), shape(*kind, fam));
+            for family in families.iter() {
+                edit.new_sets.insert(set_name(*kind, family, id), shape(*kind, family));
             }
         }
         for (id, members) in &delta.add {
@@ -48,8 +50,8 @@ impl Tracker {
         }
         for (id, chain) in &delta.new_chains {
             let kinds = |set: &SetId| self.sets.get(set).copied();
-            for fam in families.iter() {
-                let made = chains(id, chain, fam, &kinds);
+            for family in families.iter() {
+                let made = chains(id, chain, family, &kinds);
                 edit.new_chains.extend(made.chains);
                 for (name, set) in made.sets {
                     edit.new_sets.insert(name.clone(), set.shape);
@@ -71,8 +73,8 @@ impl Tracker {
         }
         for id in &delta.old_chains {
             if let Some(chain) = self.chains.remove(id) {
-                for fam in families.iter() {
-                    let made = chains(id, &chain, fam, &|_| None);
+                for family in families.iter() {
+                    let made = chains(id, &chain, family, &|_| None);
                     edit.old_chains.extend(made.chains.into_keys());
                     edit.old_sets.extend(made.sets.into_keys());
                 }
@@ -80,14 +82,14 @@ impl Tracker {
         }
         for id in &delta.old_sets {
             if let Some(kind) = self.sets.remove(id) {
-                edit.old_sets.extend(families.iter().map(|fam| set_name(kind, fam, id)));
+                edit.old_sets.extend(families.iter().map(|family| set_name(kind, family, id)));
             }
         }
         edit
     }
 
     fn needs(&self, families: Families) -> Needs {
-        let mut subjects = self.subjects.iter().filter(|(ip, _)| families.has(Fam::of(**ip)));
+        let mut subjects = self.subjects.iter().filter(|(ip, _)| families.has(Family::of(**ip)));
         Needs {
             restricted: subjects.clone().next().is_some(),
             near: subjects.any(|(_, subject)| subject.cluster_egress.is_some()),
@@ -102,18 +104,18 @@ impl Tracker {
         mut with: impl FnMut(&str, super::model::Key),
     ) {
         let Some(kind) = self.sets.get(id) else { return };
-        let names: BTreeMap<Fam, String> =
-            families.iter().map(|fam| (fam, set_name(*kind, fam, id))).collect();
-        for (fam, keys) in members.into_iter().map(keys) {
-            if let Some(name) = names.get(&fam) {
+        let names: BTreeMap<Family, String> =
+            families.iter().map(|family| (family, set_name(*kind, family, id))).collect();
+        for (family, keys) in members.into_iter().map(keys) {
+            if let Some(name) = names.get(&family) {
                 keys.into_iter().for_each(|key| with(name, key));
             }
         }
     }
 
     fn subject(&mut self, ip: IpAddr, new: Option<Subject>, families: Families, edit: &mut Edit) {
-        let fam = Fam::of(ip);
-        if !families.has(fam) {
+        let family = Family::of(ip);
+        if !families.has(family) {
             return;
         }
         let old = self.subjects.remove(&ip);

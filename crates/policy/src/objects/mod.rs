@@ -22,7 +22,6 @@ mod tests;
 pub use cluster::{ClusterPolicy, ClusterRule, Tier};
 pub use network::{NetworkPolicy, Rule};
 pub use node::{Namespace, Node};
-pub use pod::MIRROR;
-pub use pod::{LocalPod, NamedPort, Phase, Pod, PodRef, Stamp};
+pub use pod::{LocalPod, MIRROR, NamedPort, Phase, Pod, PodRef, Stamp};
 pub use problem::{PolicyKind, PolicyRef, Problem};
 pub use text::{Intern, Labels, Text};

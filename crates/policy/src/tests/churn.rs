@@ -155,8 +155,10 @@ fn in_the_end_the_kernel_holds_what_a_fresh_start_makes() {
             }
         }
         settled(&engine);
-        eventually("told", || engine.report().enforced && engine.report().table.transactions > 0);
-        let table = engine.report().table;
+        eventually("told", || {
+            engine.report().status.enforced && engine.report().status.table.transactions > 0
+        });
+        let table = engine.report().status.table;
         // Every delta was taken as it was: nothing had to be looked up again.
         assert_eq!((table.repairs, table.errors.len()), (0, 0), "seed {seed}: {table:?}");
         eprintln!(
@@ -169,7 +171,7 @@ fn in_the_end_the_kernel_holds_what_a_fresh_start_makes() {
         again.changes(cluster.everything());
         again.synced(true);
         settled(&again);
-        eventually("following", || again.report().enforced);
-        assert_eq!(again.report().table.transactions, 0, "seed {seed}\n{}", node.rules());
+        eventually("following", || again.report().status.enforced);
+        assert_eq!(again.report().status.table.transactions, 0, "seed {seed}\n{}", node.rules());
     }
 }

@@ -142,16 +142,18 @@ fn refused_packets_are_counted_logged_and_explained() {
     }
     eventually("counted and logged", || {
         let report = engine.report();
-        let pod = report.pods.iter().find(|p| &*p.status.name == "p1");
-        let counted = pod.is_some_and(|p| p.refused_ingress.packets >= 3);
-        let port = report.refused.ports.iter().any(|p| p.protocol == "tcp" && p.port == 80);
-        counted && port && report.refused.ingress.packets >= 3 && report.refused.logged >= 1
+        let status = report.status;
+        let pod = status.pods.iter().find(|p| p.name == "p1");
+        let counted = pod.is_some_and(|p| p.ingress.refused >= 3);
+        let port = status.refused_ports.iter().any(|p| p.protocol == "tcp" && p.port == 80);
+        counted && port && status.refused_in >= 3 && report.logged >= 1
     });
     let report = engine.report();
-    let pod = report.pods.iter().find(|p| &*p.status.name == "p1").unwrap();
-    assert!(pod.restricted_ingress && !pod.restricted_egress);
-    assert!(report.refused.logged <= 2, "the same again is not told again");
-    assert!(report.table.in_sync && report.enforced && report.table.subjects == 2);
+    let status = report.status;
+    let pod = status.pods.iter().find(|p| p.name == "p1").unwrap();
+    assert!(pod.ingress.restricted && !pod.egress.restricted);
+    assert!(report.logged <= 2, "the same again is not told again");
+    assert!(status.table.in_sync && status.enforced && status.table.subjects == 2);
     let [from, to] = ["default/p3", "default/p1"].map(|end| end.parse().unwrap());
     let ask = engine.explain(Question::new(from, to, Protocol::Tcp, 80));
     let explanation = block(ask).unwrap().unwrap();
@@ -168,10 +170,10 @@ fn a_flushed_table_comes_back_whole() {
         "delete chain inet weft-policy forward",
         "add rule inet weft-policy forward accept",
     ] {
-        let before = engine.report().table.repairs;
+        let before = engine.report().status.table.repairs;
         node.ns.sh(&format!("nft {script}"));
         let flushed = std::time::Instant::now();
-        eventually("mended", || engine.report().table.repairs > before);
+        eventually("mended", || engine.report().status.table.repairs > before);
         eprintln!("mended and told {:?} after `{script}`", flushed.elapsed());
         node.check(3, 1, 80, false, false);
         node.check(2, 1, 80, true, false);
@@ -215,8 +217,8 @@ fn a_restart_touches_nothing() {
     engine.changes(cluster());
     engine.synced(true);
     settled(&engine);
-    eventually("following", || engine.report().enforced);
-    assert_eq!(engine.report().table.transactions, 0);
+    eventually("following", || engine.report().status.enforced);
+    assert_eq!(engine.report().status.table.transactions, 0);
     let still = |text: &str| -> Vec<String> {
         text.lines().map(|l| l.split(" counter").next().unwrap_or(l).trim().to_owned()).collect()
     };
@@ -245,9 +247,9 @@ fn before_the_server_answers_nothing_is_loosened() {
     settled(&engine);
     node.check(3, 1, 80, false, false);
     // Flushed meanwhile, who was restricted is closed.
-    let before = engine.report().table.repairs;
+    let before = engine.report().status.table.repairs;
     node.ns.sh("nft flush ruleset");
-    eventually("closed", || engine.report().table.repairs > before);
+    eventually("closed", || engine.report().status.table.repairs > before);
     node.check(2, 1, 80, false, false);
     node.check(2, 3, 80, true, true);
     // A pod that goes takes its elements along.
@@ -308,7 +310,7 @@ fn memory_judges_new_pods_alone() {
         node.check(4, 2, 80, true, true);
     };
     remembered();
-    assert!(!engine.report().enforced);
+    assert!(!engine.report().status.enforced);
     // Another agent starts, with the same memory and what the first has made of it.
     drop(engine);
     let engine = start(&node, config());
@@ -542,8 +544,10 @@ fn the_pod_network_grows_by_a_family() {
     admit(&engine, 4);
     node.check(2, 4, 80, true, false);
     node.check(3, 4, 80, false, false);
-    eventually("told", || engine.report().table.in_sync && engine.report().pods.len() == 4);
-    let table = engine.report().table;
+    eventually("told", || {
+        engine.report().status.table.in_sync && engine.report().status.pods.len() == 4
+    });
+    let table = engine.report().status.table;
     assert_eq!((table.repairs, table.errors.len()), (0, 0), "{table:?}");
 }
 

@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 
 use super::merge::{Run, SetDefs};
 use crate::objects::cluster::{ClusterPolicy, ClusterRule, Tier};
-use crate::objects::network;
-use crate::objects::{NamedPort, NetworkPolicy, Text};
+use crate::objects::{NamedPort, NetworkPolicy, Text, network};
 use crate::state::{Action, Chain, Direction, Peers, Ports, Rule, SetId};
 
 /// What has a say about a pod in one direction.

@@ -51,7 +51,7 @@ pub(crate) struct Known {
     cut: BTreeSet<Text>,
     pub(crate) holders: HashMap<IpAddr, Holder>,
     /// Pods with addresses that the API server has not told.
-    pub(super) vouched: HashMap<PodRef, NodeReportedAddresses>,
+    pub(super) reported: HashMap<PodRef, NodeReportedAddresses>,
 }
 
 /// What changes may have an effect on.
@@ -159,7 +159,7 @@ impl Known {
 
     pub(super) fn set_pod(&mut self, key: &PodRef, mut new: Option<Pod>, touched: &mut Touched) {
         if new.is_none() {
-            self.vouched.remove(key);
+            self.reported.remove(key);
         }
         let old = self.pod(key);
         if old == new.as_ref() {

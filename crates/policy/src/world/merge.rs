@@ -5,9 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::groups::{Group, Scope, SetDef};
 use super::naming;
 use super::spans::{AddressSpans, PortSpans};
-use crate::objects::NamedPort;
-use crate::objects::Text;
 use crate::objects::network::{Namespaces, Peer, Port};
+use crate::objects::{NamedPort, Text};
 use crate::selector::Selector;
 use crate::state::{Action, Direction, Peers, Ports, Protocol, Rule, SetId};
 

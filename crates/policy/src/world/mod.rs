@@ -21,11 +21,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::Serialize;
+use weft_proto::api::{PolicyDirection, PolicyPod};
 use weft_proto::settings::UnknownPods;
 
 use crate::objects::{
-    ClusterPolicy, Labels, LocalPod, Namespace, NetworkPolicy, Node, Pod, PodRef, PolicyRef,
-    Problem, Text, Tier,
+    ClusterPolicy, Labels, LocalPod, Namespace, NetworkPolicy, Node, Pod, PodRef, Problem, Text,
+    Tier,
 };
 use crate::state::{Delta, Direction, PolicyState};
 use known::{Known, Touched};
@@ -100,35 +101,6 @@ pub enum Missing {
     Namespace,
 }
 
-/// Policies that isolate a pod in a direction, or speak in it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Isolation {
-    /// True if a NetworkPolicy selects the pod in this direction, or it is unknown and
-    /// unknown pods are denied: what no rule allows is refused.
-    pub isolated: bool,
-    /// All policies with a say, in the order in which they are asked.
-    pub policies: Vec<PolicyRef>,
-}
-
-/// A pod interface of this node, for `agent status policy`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct LocalStatus {
-    /// Lease.
-    pub id: Text,
-    /// Namespace of the pod.
-    pub namespace: Text,
-    /// Name of the pod.
-    pub name: Text,
-    /// Addresses.
-    pub addresses: Vec<IpAddr>,
-    /// What is not known of it; `None` if all is.
-    pub missing: Option<Missing>,
-    /// Connections to it.
-    pub ingress: Isolation,
-    /// Connections from it.
-    pub egress: Isolation,
-}
-
 /// All that is known, and the state compiled from it.
 #[derive(Debug)]
 pub struct World {
@@ -182,8 +154,8 @@ impl World {
     }
 
     /// Addresses of pods by the word of their nodes alone.
-    pub fn vouched(&self) -> impl Iterator<Item = IpAddr> {
-        self.known.vouched.values().flat_map(|vouched| vouched.more.iter().copied())
+    pub fn reported(&self) -> impl Iterator<Item = IpAddr> {
+        self.known.reported.values().flat_map(|reported| reported.more.iter().copied())
     }
 
     /// By what address people know the node that speaks from this one: for log lines.
@@ -191,25 +163,25 @@ impl World {
         self.known.overlay.get(&overlay)?.first().copied()
     }
 
-    /// Every pod interface of this node, by lease id. Those without a pod are left out.
-    pub(crate) fn locals(&self) -> Vec<LocalStatus> {
+    /// Every pod interface of this node, by lease id, without what only the kernel knows. Those
+    /// without a pod are left out.
+    pub fn locals(&self) -> Vec<PolicyPod> {
         let status = |lease: &LocalPod| {
             let pod = lease.pod.clone()?;
             let found = self.known.local(lease);
             let isolation = |direction| match &found {
                 Ok((pod, space)) => isolation(&self.known, pod, space, direction),
-                Err(_) => Isolation {
+                Err(_) => PolicyDirection {
                     isolated: self.settings.unknown == UnknownPods::Deny
                         && self.known.could_apply(&pod.namespace, direction.into()),
-                    policies: Vec::new(),
+                    ..PolicyDirection::default()
                 },
             };
-            Some(LocalStatus {
-                id: lease.id.clone(),
-                namespace: pod.namespace.clone(),
-                name: pod.name.clone(),
+            Some(PolicyPod {
+                namespace: pod.namespace.to_string(),
+                name: pod.name.to_string(),
                 addresses: lease.addresses.to_vec(),
-                missing: found.as_ref().err().copied(),
+                missing: found.as_ref().err().map(|missing| format!("{missing:?}")),
                 ingress: isolation(Direction::Ingress),
                 egress: isolation(Direction::Egress),
             })
@@ -233,7 +205,8 @@ impl World {
     }
 }
 
-fn isolation(known: &Known, pod: &Pod, space: &Labels, direction: Direction) -> Isolation {
+/// Which policies isolate a pod in a direction, or speak in it.
+fn isolation(known: &Known, pod: &Pod, space: &Labels, direction: Direction) -> PolicyDirection {
     let selected = known.selected(pod, space, direction);
     let isolated = !selected.network.is_empty();
     let speaks = |tier: Tier| {
@@ -241,11 +214,10 @@ fn isolation(known: &Known, pod: &Pod, space: &Labels, direction: Direction) -> 
             policy.tier == tier && !compile::cluster_rules(policy, direction).is_empty()
         })
     };
-    let mut policies: Vec<PolicyRef> =
-        speaks(Tier::Admin).map(|policy| policy.id.clone()).collect();
-    policies.extend(selected.network.iter().map(|policy| policy.id.clone()));
+    let mut policies: Vec<_> = speaks(Tier::Admin).map(|policy| policy.id.to_string()).collect();
+    policies.extend(selected.network.iter().map(|policy| policy.id.to_string()));
     if !isolated {
-        policies.extend(speaks(Tier::Baseline).map(|policy| policy.id.clone()));
+        policies.extend(speaks(Tier::Baseline).map(|policy| policy.id.to_string()));
     }
-    Isolation { isolated, policies }
+    PolicyDirection { isolated, policies, ..PolicyDirection::default() }
 }

@@ -45,7 +45,7 @@ impl Known {
             let meant = pod.node.as_ref() == Some(&node) && uid.is_none_or(|uid| pod.has_uid(&uid));
             meant.then_some(key)
         });
-        let had = self.vouched.iter().find(|(_, vouched)| vouched.more.contains(&address));
+        let had = self.reported.iter().find(|(_, reported)| reported.more.contains(&address));
         let had = had.map(|(key, _)| key.clone());
         if had == holder {
             return;
@@ -65,26 +65,26 @@ impl Known {
         change: impl FnOnce(&mut BTreeSet<IpAddr>) -> bool,
     ) {
         let Some(mut pod) = self.pod(key).cloned() else { return };
-        let vouched = self.vouched.entry(key.clone()).or_insert_with(|| NodeReportedAddresses {
+        let reported = self.reported.entry(key.clone()).or_insert_with(|| NodeReportedAddresses {
             uid: pod.uid.clone(),
             told: pod.addresses.clone(),
             more: BTreeSet::new(),
         });
-        change(&mut vouched.more);
-        pod.addresses = vouched.all();
-        if vouched.more.iter().all(|ip| vouched.told.contains(ip)) {
-            self.vouched.remove(key);
+        change(&mut reported.more);
+        pod.addresses = reported.all();
+        if reported.more.iter().all(|ip| reported.told.contains(ip)) {
+            self.reported.remove(key);
         }
         self.set_pod(key, Some(pod), touched);
     }
 
     /// Adds to a pod, as the API server tells it, the addresses that only its node has told.
     pub(super) fn complete(&mut self, pod: &mut Pod) {
-        let Some(vouched) = self.vouched.get(&pod.key) else { return };
-        if vouched.uid == pod.uid && vouched.told == pod.addresses {
-            pod.addresses = vouched.all();
+        let Some(reported) = self.reported.get(&pod.key) else { return };
+        if reported.uid == pod.uid && reported.told == pod.addresses {
+            pod.addresses = reported.all();
         } else {
-            self.vouched.remove(&pod.key);
+            self.reported.remove(&pod.key);
         }
     }
 }

@@ -228,6 +228,7 @@ mod tests {
     use crate::check::Checker;
     use crate::host::Installed;
     use crate::machine::Machine;
+    use crate::mesh::net::SimNet;
     use crate::trace::Trace;
 
     fn network() -> Arc<Network> {

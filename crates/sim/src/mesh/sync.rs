@@ -21,7 +21,7 @@ impl SimMesh {
 
     fn told_standings(&self, from: NodeId, alive: u32, standings: Vec<Standing>) {
         if !standings.is_empty() {
-            let _ = self.gossip.swim.try_send(Input::Standings { from, alive, standings });
+            let _ = self.gossip.swim.try_send(Input::MemberTable { from, alive, standings });
         }
     }
 

@@ -99,7 +99,7 @@ impl World {
             for host in hosts {
                 let alive = u32::try_from(count).unwrap_or(u32::MAX);
                 let others = standings.iter().filter(|s| s.node != host.me).copied().collect();
-                let input = Input::Standings { from: host.me, alive, standings: others };
+                let input = Input::MemberTable { from: host.me, alive, standings: others };
                 let _ = host.swim.handle(now, input);
                 host.swim.greet(now, &[]);
             }
@@ -534,7 +534,7 @@ impl World {
     fn stand_as(&mut self, host: usize, from: NodeId, alive: u32, standings: Vec<Standing>) {
         if !standings.is_empty() {
             let now = self.instant();
-            let input = Input::Standings { from, alive, standings };
+            let input = Input::MemberTable { from, alive, standings };
             let _ = self.hosts[host].swim.handle(now, input);
         }
     }

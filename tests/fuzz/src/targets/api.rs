@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use weft_agent::api::Token;
-use weft_agent::api::fuzzing::serve_bytes;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{UnixListener, UnixStream};
+use weft_agent::api::{self, ApiOptions, Token};
 use weft_config::Callers;
 
 use super::backend::Counting;
@@ -71,10 +72,43 @@ thread_local! {
 fn serve(callers: Callers, token: &Token, bytes: &[u8]) -> (Vec<u8>, usize) {
     let backend = Arc::new(Counting::default());
     let answer = RUNTIME.with(|runtime| {
-        let work = serve_bytes(backend.clone(), token.clone(), callers, bytes);
-        runtime.as_ref().map(|runtime| runtime.block_on(work)).unwrap_or_default()
+        let work = answer(backend.clone(), token.clone(), callers, bytes);
+        runtime.as_ref().map(|runtime| runtime.block_on(work))
     });
-    (answer, backend.changes())
+    // Without an answer, all that follows would hold.
+    assert!(matches!(answer, Some(Ok(_))), "the local API was not served: {answer:?}");
+    (answer.and_then(Result::ok).unwrap_or_default(), backend.changes())
+}
+
+/// What a client gets that sends these bytes, then nothing more.
+async fn answer(
+    backend: Arc<Counting>,
+    token: Token,
+    callers: Callers,
+    bytes: &[u8],
+) -> std::io::Result<Vec<u8>> {
+    // Without a file. Targets run side by side, in threads of one process.
+    let (process, thread) = (std::process::id(), std::thread::current().id());
+    let name = format!("\0weft-fuzz-{process}-{thread:?}");
+    let listener = UnixListener::bind(&name)?;
+    let limits = api::Limits::default();
+    let (stats, pending) = Default::default();
+    let options = ApiOptions { token, callers, limits, stats, pending };
+    let mut answer = Vec::new();
+    let (done, answered) = tokio::sync::oneshot::channel::<()>();
+    let client = async {
+        let mut stream = UnixStream::connect(&name).await?;
+        // The server may hang up before it has read everything.
+        let _ = stream.write_all(bytes).await;
+        let _ = stream.shutdown().await;
+        let _ = stream.read_to_end(&mut answer).await;
+        drop(done);
+        std::io::Result::Ok(())
+    };
+    let stop = async { drop(answered.await) };
+    let serve = api::serve(None, Some(listener), backend, options, stop);
+    let (client, ()) = tokio::join!(client, serve);
+    client.map(|()| answer)
 }
 
 /// The bytes of one connection to the local API. Without the token nothing changes,
@@ -147,7 +181,7 @@ pub(super) fn answers() -> Vec<Vec<u8>> {
 /// and what is refused is refused whatever follows.
 pub(super) fn client(bytes: &[u8]) {
     const LONGEST: usize = (1 << 20) + (16 << 10);
-    let whole = weft_cni_shim::fuzzing::parse(bytes, true);
+    let whole = weft_cni_shim::parse(bytes, true);
     if let Ok(Some(response)) = &whole {
         assert!((200..=599).contains(&response.status));
         assert!(response.body.len() <= bytes.len() && response.body.len() <= LONGEST);
@@ -155,7 +189,7 @@ pub(super) fn client(bytes: &[u8]) {
     assert!(!matches!(whole, Ok(None)), "closed is the end");
     let mut done = None;
     for cut in 0..=bytes.len() {
-        match (weft_cni_shim::fuzzing::parse(&bytes[..cut], false), &done) {
+        match (weft_cni_shim::parse(&bytes[..cut], false), &done) {
             (Ok(Some(response)), None) => done = Some(response),
             (Ok(Some(response)), Some(first)) => assert_eq!(&response, first),
             (_, Some(_)) => unreachable!("what was complete no longer is"),
@@ -166,6 +200,6 @@ pub(super) fn client(bytes: &[u8]) {
             }
         }
     }
-    let segment = weft_cni_shim::fuzzing::segment(&String::from_utf8_lossy(bytes));
+    let segment = weft_cni_shim::segment(&String::from_utf8_lossy(bytes));
     assert!(segment.bytes().all(|b| b.is_ascii_graphic() && b != b'/' && b != b'?'));
 }

@@ -2,11 +2,9 @@
 
 use std::net::IpAddr;
 
-use weft_dataplane::fuzzing::links as agent_links;
+use weft_cni_shim::view::{AddressView, LinkView, NeighbourView, RouteView};
 use weft_proto::attachment::{ALIAS_MAX, Alias, AttachmentKey};
 use weft_proto::cni::{CniError, Command, Conf, Env, Outcome, SpecVersion, parse_args};
-
-use weft_cni_shim::fuzzing::{AddressView, LinkView, NeighbourView, RouteView};
 
 fn named(error: &CniError) {
     assert!(error.code > 0 && !error.msg.is_empty());
@@ -109,10 +107,6 @@ pub(super) fn alias(bytes: &[u8]) {
         .as_ref()
         .is_some_and(|read| read.key == alias.key && read.addresses == alias.addresses);
     assert!(same, "{alias:?} {read:?}");
-}
-
-pub(super) fn links() -> Vec<Vec<u8>> {
-    agent_links()
 }
 
 /// What the kernel says to the plugin.

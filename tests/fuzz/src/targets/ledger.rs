@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use ipnet::IpNet;
 use weft_ipam::Ledger;
+use weft_proto::Family;
 use weft_proto::frame::Frame;
 use weft_proto::id::{ClusterId, NodeId, RequestId};
 use weft_proto::ledger::{Command, Op};
@@ -80,8 +81,8 @@ fn check(ledger: &Ledger) {
     names.sort();
     names.dedup();
     assert_eq!(names.len(), count, "two members of one name");
-    for v6 in [false, true] {
-        let _ = (ledger.unowned(v6), ledger.quarantined(v6));
+    for family in Family::ALL {
+        let _ = (ledger.unowned(family), ledger.quarantined(family));
     }
     let bytes = ledger.encode();
     match Ledger::decode(&bytes) {

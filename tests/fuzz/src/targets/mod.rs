@@ -4,11 +4,13 @@ mod api;
 mod backend;
 mod cni;
 mod config;
+mod consensus;
 mod files;
 mod ledger;
+mod mesh;
+mod netlink;
+mod policy;
 mod wire;
-
-use weft_cluster::consensus;
 
 use crate::Target;
 
@@ -20,23 +22,18 @@ const fn long(target: Target, longest: usize) -> Target {
     Target { longest, ..target }
 }
 
-/// Messages of consensus and rows of the log share their samples.
-fn consensus_samples() -> Vec<Vec<u8>> {
-    consensus::fuzzing::samples()
-}
-
 pub(crate) const ALL: &[Target] = &[
     target("frame", wire::frame, wire::golden),
     target("wire", wire::message, wire::golden),
     target("probe", wire::probe, wire::probes),
-    target("swim_packet", weft_mesh::fuzzing::swim_packet, weft_mesh::fuzzing::swim_conversation),
-    target("swim_machine", weft_mesh::fuzzing::swim_machine, weft_mesh::fuzzing::swim_conversation),
-    target("records", weft_mesh::fuzzing::records, wire::gossip),
-    target("greeting", weft_mesh::fuzzing::greeting, wire::hellos),
+    target("swim_packet", mesh::swim_packet, mesh::swim_conversation),
+    target("swim_machine", mesh::swim_machine, mesh::swim_conversation),
+    target("records", mesh::records, wire::gossip),
+    target("greeting", mesh::greeting, wire::hellos),
     target("ledger_snapshot", ledger::snapshot, ledger::snapshots),
     target("ledger_delta", ledger::delta, ledger::deltas),
-    target("raft_message", consensus::fuzzing::message, consensus_samples),
-    target("raft_row", consensus::fuzzing::row, consensus_samples),
+    target("raft_message", consensus::message, consensus::samples),
+    target("raft_row", consensus::row, consensus::samples),
     target("journal", files::journal, files::journals),
     target("state_files", files::state, files::states),
     long(target("http_server", api::server, api::requests), 2048),
@@ -45,12 +42,12 @@ pub(crate) const ALL: &[Target] = &[
     target("cni_env", cni::env, cni::envs),
     target("alias", cni::alias, cni::aliases),
     target("config", config::config, config::configs),
-    target("netlink", weft_dataplane::fuzzing::netlink, cni::links),
-    target("shim_view", cni::view, cni::links),
-    target("nftables", weft_dataplane::fuzzing::nftables, cni::nothing),
-    target("legacy_table", weft_dataplane::fuzzing::legacy_table, cni::nothing),
-    target("nflog", weft_policy::fuzzing::logged_packet, cni::logged),
-    target("conntrack", weft_policy::fuzzing::connection, cni::connections),
-    target("policy_sets", weft_policy::fuzzing::sets, cni::nothing),
-    long(target("policy_objects", weft_policy::fuzzing::objects, config::objects), 8192),
+    target("netlink", netlink::netlink, netlink::links),
+    target("shim_view", cni::view, netlink::links),
+    target("nftables", netlink::nftables, cni::nothing),
+    target("legacy_table", netlink::legacy_table, cni::nothing),
+    target("nflog", policy::logged_packet, cni::logged),
+    target("conntrack", policy::connection, cni::connections),
+    target("policy_sets", policy::sets, cni::nothing),
+    long(target("policy_objects", policy::objects, config::objects), 8192),
 ];

@@ -15,6 +15,7 @@ use weft_dataplane::model::Observed;
 use weft_dataplane::plan::plan;
 use weft_ipam::leases::LeaseTable;
 use weft_ipam::ledger::Ledger;
+use weft_proto::Family;
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::frame::Frame;
 use weft_proto::id::{ClusterId, NodeId, RequestId};
@@ -71,11 +72,11 @@ fn lease_allocate(count: u32) -> Result<()> {
         (0..8).map(|n| net(0x0a20_0000 + n * 64, 26)).collect::<Result<_>>()?;
     table.set_blocks(&[net(0x0a20_0000, 12)?], &blocks);
     for number in 0..PODS {
-        table.allocate(&key(number), false, None, 1)?;
+        table.allocate(&key(number), Family::V4, None, 1)?;
     }
     let own = key(PODS);
     for now in 0..u64::from(count) {
-        black_box(table.allocate(&own, false, None, now)?);
+        black_box(table.allocate(&own, Family::V4, None, now)?);
         black_box(table.release(&own, now));
     }
     Ok(())

@@ -51,7 +51,8 @@ pub(crate) fn rolling_restart(cluster: &KubeCluster) -> Result<String> {
     Ok(format!("{:.0} s; {measured}; {started} pods started meanwhile", took.as_secs_f64()))
 }
 
-fn rolled_out(cluster: &KubeCluster) -> Result<bool> {
+/// All nodes have the DaemonSet as it is now, and serve.
+pub(crate) fn rolled_out(cluster: &KubeCluster) -> Result<bool> {
     let set = cluster.kubectl().get(&["daemonset", "weft", "-n", NAMESPACE])?;
     let number = |pointer: &str| set.pointer(pointer).and_then(Value::as_u64).unwrap_or(0);
     let nodes = cluster.nodes().len() as u64;

@@ -10,9 +10,11 @@ mod churn;
 mod disruptions;
 mod ingress;
 mod membership;
+mod queries;
 mod reach;
 mod refusals;
 mod stopped;
+mod takeover;
 mod traffic;
 mod workloads;
 

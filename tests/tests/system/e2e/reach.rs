@@ -36,10 +36,21 @@ fn named(pod: &PodNetns, error: anyhow::Error) -> anyhow::Error {
     error.context(format!("from {} on {}", pod.pod.name, pod.pod.node))
 }
 
-fn udp(from: &Netns, to: SocketAddr, question: &str) -> Result<String> {
+/// Asks a server that answers UDP.
+pub(crate) fn udp(from: &Netns, to: SocketAddr, question: &str) -> Result<String> {
+    udp_within(Duration::from_secs(2), from, to, question)
+}
+
+/// The same with less patience.
+pub(crate) fn udp_within(
+    patience: Duration,
+    from: &Netns,
+    to: SocketAddr,
+    question: &str,
+) -> Result<String> {
     let any = SocketAddr::new(Family::of(to.ip()).any(), 0);
     let socket = from.run(|| UdpSocket::bind(any))??;
-    socket.set_read_timeout(Some(Duration::from_secs(2)))?;
+    socket.set_read_timeout(Some(patience))?;
     socket.connect(to)?;
     socket.send(question.as_bytes())?;
     let mut answer = [0; 512];

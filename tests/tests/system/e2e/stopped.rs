@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use weft_proto::api::Reason;
 use weft_tests::conditions::found;
 use weft_tests::kubernetes::kubectl::{list, text};
 use weft_tests::kubernetes::weft::{self, AgentOf, NAMESPACE};
@@ -72,7 +73,8 @@ fn without_agents(cluster: &KubeCluster, start: Instant, away: Duration) -> Resu
     ensure!(astray.is_empty(), "new pods on {closed:?}: {}", astray.len());
     let left = cluster.nodes().iter().find(|node| !closed.iter().any(|name| name == node.name()));
     let status = AgentOf(left.context("no node is left")?).status()?;
-    let silent = found(&status, "PeerDead").context("no agent says that it misses others")?;
+    let silent =
+        found(&status, &Reason::PeerDead).context("no agent says that it misses others")?;
     for node in &closed {
         ensure!(silent.message.contains(node), "{node} is missing in: {}", silent.message);
         let field = format!("--field-selector=involvedObject.name={node},reason=WeftIsDown");

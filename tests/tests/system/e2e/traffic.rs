@@ -56,7 +56,7 @@ impl Traffic {
                 let name = format!("{}→{} ({family})", from.pod.node, to.pod.node);
                 let at = to.pod.at(*family, 0)?;
                 let ping = Pinger::start_in(from, at.ip(), period)?;
-                flows.push((name, ping, Steady::start_in(from, to, at)?));
+                flows.push((name, ping, Steady::start_every(period, from, to, at)?));
             }
         }
         Ok(Self { flows, _pods: pods })

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use weft_proto::api::Reason;
 use weft_tests::pod::wait_all_reach;
 use weft_tests::{Cluster, Node, Pod, Result, audit, wait_until};
 
@@ -15,23 +16,23 @@ pub(crate) const TOO_MANY: usize = 300;
 pub(crate) const SMALL: &str = "10.32.0.0/22";
 
 /// Waits until the node tells of it, in words that contain all of `parts`.
-pub(crate) fn wait_condition(node: &Node, reason: &str, parts: &[&str]) -> Result<Duration> {
+pub(crate) fn wait_condition(node: &Node, reason: &Reason, parts: &[&str]) -> Result<Duration> {
     let what = format!("{reason} {parts:?} on {}", node.plan.name);
     wait_until(&what, PATIENCE, || {
         let conditions = node.status()?.conditions;
         let found = conditions
             .iter()
-            .any(|c| c.reason == reason && parts.iter().all(|part| c.message.contains(part)));
+            .any(|c| c.reason == *reason && parts.iter().all(|part| c.message.contains(part)));
         ensure!(found, "there are {conditions:?}");
         Ok(true)
     })
 }
 
 /// Waits until the node has none of these conditions.
-pub(crate) fn wait_without(node: &Node, reasons: &[&str]) -> Result<Duration> {
+pub(crate) fn wait_without(node: &Node, reasons: &[Reason]) -> Result<Duration> {
     wait_until(&format!("{} without {reasons:?}", node.plan.name), PATIENCE, || {
         let mut conditions = node.status()?.conditions;
-        conditions.retain(|c| reasons.contains(&c.reason.as_str()));
+        conditions.retain(|c| reasons.contains(&c.reason));
         ensure!(conditions.is_empty(), "there are {conditions:?}");
         Ok(true)
     })

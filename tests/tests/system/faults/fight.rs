@@ -7,6 +7,7 @@ use std::time::Instant;
 use anyhow::{Context, ensure};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
+use weft_proto::api::Reason;
 use weft_tests::captured_log::{told, took};
 use weft_tests::stats::ticks;
 use weft_tests::{Cluster, Node, Pod, Result, wait_until};
@@ -103,7 +104,7 @@ fn another_program_fights_weft() -> Result {
         let pid = node.agent()?.pid();
         let (start, before, used) = (Instant::now(), node.status()?.dataplane.repairs, ticks(pid)?);
         let fight = Loop::start(node, &command)?;
-        let named = wait_condition(node, "KernelFight", &[answer])
+        let named = wait_condition(node, &Reason::KernelFight, &[answer])
             .with_context(|| format!("a program that {what}: `{command}`"))?;
         let seconds = start.elapsed().as_secs_f64();
         let repairs = node.status()?.dataplane.repairs - before;

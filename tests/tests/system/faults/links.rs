@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use weft_proto::api::Reason;
 use weft_tests::captured_log::{told, took};
 use weft_tests::conditions::found;
 use weft_tests::pinger::Pinger;
@@ -55,11 +56,11 @@ fn under_loss(cluster: &mut Cluster, pods: &mut Vec<Pod>, percent: u32) -> Resul
     let ledger = cluster.wait_one_ledger()?;
     let tally = ping.stop()?;
     let dead = deaths(cluster)? - before;
-    let shown: Vec<String> = cluster
+    let shown: Vec<_> = cluster
         .nodes()
         .iter()
         .flat_map(|node| node.status().map(|s| s.conditions).unwrap_or_default())
-        .map(|condition| condition.reason)
+        .map(|condition| condition.reason.to_string())
         .collect();
     rules(cluster, &[])?;
     let alive = wait_all_alive(cluster)?;
@@ -101,7 +102,7 @@ fn a_cut_in_one_direction() -> Result {
     let start = Instant::now();
     wait_until("node 1 or 2 to say so", PATIENCE, || {
         for (node, other) in [(1, "n2"), (2, "n1")] {
-            for reason in ["DataPath", "PeerDead"] {
+            for reason in [&Reason::DataPath, &Reason::PeerDead] {
                 let said = found(&cluster.node(node).status()?, reason);
                 if said.is_some_and(|c| c.message.contains(other)) {
                     return Ok(true);
@@ -124,8 +125,8 @@ fn a_cut_in_one_direction() -> Result {
     wait_reachable(&cluster, &pods)?;
     let reached = start.elapsed();
     wait_all_alive(&cluster)?;
-    wait_without(cluster.node(1), &["DataPath", "PeerDead"])?;
-    wait_without(cluster.node(2), &["DataPath", "PeerDead"])?;
+    wait_without(cluster.node(1), &[Reason::DataPath, Reason::PeerDead])?;
+    wait_without(cluster.node(2), &[Reason::DataPath, Reason::PeerDead])?;
     let well = start.elapsed();
     cluster.wait_one_ledger()?;
     audit_all(&cluster, &pods)?;
@@ -191,13 +192,13 @@ fn a_smaller_mtu() -> Result {
         cluster.underlay().ip(&format!("link set {port} mtu 1400\n"))?;
     }
     let start = Instant::now();
-    wait_condition(cluster.node(1), "DataPath", &["n2"])?;
+    wait_condition(cluster.node(1), &Reason::DataPath, &["n2"])?;
     let named = start.elapsed();
     pods[0].wait_ping(pods[1].address(), PATIENCE)?;
     for port in ["n1", "n2"] {
         cluster.underlay().ip(&format!("link set {port} mtu 1500\n"))?;
     }
-    let back = wait_without(cluster.node(1), &["DataPath"])?;
+    let back = wait_without(cluster.node(1), &[Reason::DataPath])?;
     ensure!(whole(&pods)?, "a packet of {LARGE} bytes at last");
     told(
         "MTU lowered in between, where no node sees it",

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use anyhow::ensure;
+use weft_proto::api::Reason;
 use weft_tests::captured_log::{told, took};
 use weft_tests::pod::wait_all_reach;
 use weft_tests::{Cluster, Pod, Result, wait_until};
@@ -67,10 +68,10 @@ fn underlay_addresses_change_while_running() -> Result {
 
     // Who was told an address keeps to it, and says that it is gone.
     readdress(&cluster, 3, three, "172.31.117.63")?;
-    let named = wait_condition(cluster.node(3), "NoUnderlay", &[&three.to_string()])?;
+    let named = wait_condition(cluster.node(3), &Reason::NoUnderlay, &[&three.to_string()])?;
     readdress(&cluster, 3, "172.31.117.63".parse()?, &three.to_string())?;
     let start = Instant::now();
-    wait_without(cluster.node(3), &["NoUnderlay"])?;
+    wait_without(cluster.node(3), &[Reason::NoUnderlay])?;
     wait_both_families(&pods)?;
     told(
         "the address that NODE_IP names is taken from the node",

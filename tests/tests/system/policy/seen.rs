@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Context;
 use serde_json::{Value, json};
 use weft_lab::netns::Netns;
-use weft_proto::api::Health;
+use weft_proto::api::{Health, Reason};
 use weft_tests::apiserver::{ApiServer, Verb, objects};
 use weft_tests::conditions::{SOON, wait_condition, wait_no_condition};
 use weft_tests::policy_lab::PolicyLab;
@@ -95,7 +95,7 @@ fn operators_see_who_is_isolated_and_why() -> Result {
     wait_until("the condition that names the right", Duration::from_secs(60), || {
         let conditions = lab.cluster.node(1).status()?.conditions;
         Ok(conditions.iter().any(|c| {
-            c.reason == "PolicyDenied"
+            c.reason == Reason::PolicyDenied
                 && c.message.contains("NetworkPolicies")
                 && c.hint.contains("networkpolicies")
         }))
@@ -183,7 +183,7 @@ fn a_definition_that_comes_later_is_noticed() -> Result {
     world::check(&mut lab, "where the kind is not served")?;
     let status = lab.cluster.node(1).status()?;
     let about: Vec<_> =
-        status.conditions.iter().filter(|c| c.reason.starts_with("Policy")).collect();
+        status.conditions.iter().filter(|c| c.reason.as_str().starts_with("Policy")).collect();
     assert!(about.is_empty(), "{about:?}");
     lab.api.serve("policy.networking.k8s.io", true);
     let everything = json!({ "namespaces": {} });
@@ -244,14 +244,14 @@ fn policies_that_nobody_enforces_are_named() -> Result {
         "spec": { "priority": 1, "subject": { "namespaces": {} } },
     }))?;
     lab.cluster.node_mut(1).restart()?;
-    let said = wait_condition(lab.cluster.node(1), "PolicyUnsupported")?;
+    let said = wait_condition(lab.cluster.node(1), &Reason::PolicyUnsupported)?;
     assert!(said.message.contains("AdminNetworkPolicy no-strangers is not enforced"), "{said:?}");
     assert!(
         said.health == Health::Degraded && said.hint.contains("ClusterNetworkPolicy"),
         "{said:?}"
     );
     lab.api.delete("adminnetworkpolicies", "", "no-strangers")?;
-    wait_no_condition(lab.cluster.node(1), "PolicyUnsupported")?;
+    wait_no_condition(lab.cluster.node(1), &Reason::PolicyUnsupported)?;
 
     // An earlier manifest does not have the right to ask.
     let kinds = ["adminnetworkpolicies", "baselineadminnetworkpolicies"]
@@ -263,7 +263,9 @@ fn policies_that_nobody_enforces_are_named() -> Result {
     let refused = |kind| lab.api.counts().of(Verb::List, kind).refused > 0;
     wait_until("the questions to be refused", SOON, || Ok(kinds.iter().all(|kind| refused(kind))))?;
     let mut said = lab.cluster.node(1).status()?.conditions;
-    said.retain(|c| c.reason.starts_with("Policy") || c.reason.ends_with("Denied"));
+    said.retain(|c| {
+        c.reason.as_str().starts_with("Policy") || c.reason.as_str().ends_with("Denied")
+    });
     assert!(said.is_empty(), "{said:?}");
     Ok(())
 }

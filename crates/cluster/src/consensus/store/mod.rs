@@ -26,14 +26,12 @@ pub(crate) use log::LogStore;
 pub(crate) use machine::Machine;
 pub(crate) use write_time::WriteTimes;
 
-use weft_host::fs;
+use weft_host::{fs, lock, panics};
 
 use backend::{create_database, open_database};
 
 use super::error::StoreError;
 use super::types::{LogId, SnapshotMeta, Vote, decode, encode};
-use weft_host::lock;
-use weft_host::panics;
 
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");

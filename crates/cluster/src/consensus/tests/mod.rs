@@ -3,6 +3,7 @@
 mod clusters;
 mod faults;
 mod golden;
+mod left_behind;
 mod removed;
 mod world;
 

@@ -17,7 +17,7 @@ async fn a_tiny_range_to_the_last_address() {
         let service = Arc::clone(&nodes[at % 3].service);
         tasks.spawn(async move {
             let key = key(&format!("p{at}"));
-            service.allocate(&key, false, None, &facts(&key), LONG).await
+            service.allocate(&key, Family::V4, None, &facts(&key), LONG).await
         });
     }
     while let Some(answer) = tasks.join_next().await {
@@ -31,12 +31,12 @@ async fn a_tiny_range_to_the_last_address() {
             matches!(&refused, BackendError::Exhausted(why) if why.contains(RANGE)),
             "{refused}"
         );
-        assert!(node.service.stand().exhausted.is_some());
-        assert!(node.service.stand().waiting.is_empty());
+        assert!(node.service.stats().exhausted.is_some());
+        assert!(node.service.stats().waiting.is_empty());
     }
     // One comes free: here at once, and over there for whoever asks.
     let freed = nodes[0].service.release(&key("p0")).unwrap();
-    assert!(nodes[0].service.stand().exhausted.is_none());
+    assert!(nodes[0].service.stats().exhausted.is_none());
     assert_eq!(nodes[1].add("again").await.unwrap(), freed[0]);
     let freed = nodes[1].service.release(&key("p1")).unwrap();
     assert_eq!(nodes[1].add("once more").await.unwrap(), freed[0]);
@@ -50,21 +50,21 @@ async fn one_family_used_up_is_told_until_it_has_a_free_address() {
     for at in 0..6 {
         nodes[0].add(&format!("p{at}")).await.unwrap();
     }
-    until("a spare of the other family", || service.stand().free6 > 0).await;
+    until("a spare of the other family", || service.stats().free6 > 0).await;
     nodes[0].add("late").await.unwrap_err();
-    assert!(service.stand().exhausted.is_some_and(|why| why.contains("10.32.1.0/29")));
+    assert!(service.stats().exhausted.is_some_and(|why| why.contains("10.32.1.0/29")));
     // An address whose rest ends is free without anybody being told.
     let verdict = service.lock().families[0].verdict.clone();
     service.release(&key("p0")).unwrap();
     service.lock().families[0].verdict = verdict;
-    assert!(service.stand().free4 > 0 && service.stand().exhausted.is_none());
+    assert!(service.stats().free4 > 0 && service.stats().exhausted.is_none());
 }
 
 #[tokio::test]
 async fn one_node_can_have_everything() {
     const RANGE: &str = "10.32.1.0/28";
     let (_shared, nodes, _dir) = cluster(RANGE, 3);
-    until("spares everywhere", || nodes.iter().all(|n| n.service.stand().owned4 > 0)).await;
+    until("spares everywhere", || nodes.iter().all(|n| n.service.stats().owned4 > 0)).await;
     for at in 0..14 {
         nodes[2].add(&format!("p{at}")).await.unwrap();
     }
@@ -82,12 +82,12 @@ async fn a_waiter_is_served_by_a_release() {
     let service = Arc::clone(&nodes[0].service);
     let waits = tokio::spawn(async move {
         let key = key("waits");
-        service.allocate(&key, false, None, &facts(&key), LONG).await
+        service.allocate(&key, Family::V4, None, &facts(&key), LONG).await
     });
-    until("it waits", || !nodes[0].service.stand().waiting.is_empty()).await;
+    until("it waits", || !nodes[0].service.stats().waiting.is_empty()).await;
     let freed = nodes[0].service.release(&key("p3")).unwrap();
     assert_eq!(waits.await.unwrap().unwrap().0, freed[0]);
-    assert!(nodes[0].service.stand().blocked.is_none());
+    assert!(nodes[0].service.stats().blocked.is_none());
 }
 
 #[tokio::test(start_paused = true)]
@@ -97,14 +97,14 @@ async fn without_quorum_requests_wait_and_are_told_why() {
     let node = Node::run(&shared, 1, &dir);
     let late = node.add_within("a", Duration::from_millis(300)).await.unwrap_err();
     assert!(matches!(&late, BackendError::NotReady(why) if why.contains("n2, n3")), "{late}");
-    assert!(node.service.stand().waiting.is_empty());
-    assert!(node.service.stand().blocked.is_none());
+    assert!(node.service.stats().waiting.is_empty());
+    assert!(node.service.stats().blocked.is_none());
     let service = Arc::clone(&node.service);
     let waits = tokio::spawn(async move {
         let key = key("a");
-        service.allocate(&key, false, None, &facts(&key), LONG).await
+        service.allocate(&key, Family::V4, None, &facts(&key), LONG).await
     });
-    until("status says why", || node.service.stand().blocked.is_some()).await;
+    until("status says why", || node.service.stats().blocked.is_some()).await;
     shared.set(Fate::Works);
     waits.await.unwrap().unwrap();
 }
@@ -140,12 +140,12 @@ async fn who_hangs_up_is_forgotten() {
     let waits = tokio::spawn(async move {
         let key = key("a");
         let _busy = IpamService::begin(&service, &key).unwrap();
-        service.allocate(&key, false, None, &facts(&key), LONG).await
+        service.allocate(&key, Family::V4, None, &facts(&key), LONG).await
     });
-    until("it waits", || !node.service.stand().waiting.is_empty()).await;
+    until("it waits", || !node.service.stats().waiting.is_empty()).await;
     waits.abort();
     assert!(waits.await.is_err());
-    assert!(node.service.stand().waiting.is_empty());
+    assert!(node.service.stats().waiting.is_empty());
     drop(IpamService::begin(&node.service, &key("a")).unwrap());
     shared.set(Fate::Works);
     node.add("b").await.unwrap();
@@ -179,7 +179,7 @@ async fn of_many_owners_a_few_are_named_before_what_helps() {
     }
     let mut nodes: Vec<_> = (1..=7).map(|n| Node::start(&shared, n, &dir)).collect();
     for node in &nodes {
-        for at in 0..node.service.stand().free4 {
+        for at in 0..node.service.stats().free4 {
             node.add(&format!("p{at}")).await.unwrap();
         }
     }
@@ -193,7 +193,7 @@ async fn of_many_owners_a_few_are_named_before_what_helps() {
 #[tokio::test]
 async fn dead_owners_are_named() {
     let (shared, mut nodes, _dir) = cluster("10.32.1.0/29", 2);
-    until("spares everywhere", || nodes.iter().all(|n| n.service.stand().owned4 > 0)).await;
+    until("spares everywhere", || nodes.iter().all(|n| n.service.stats().owned4 > 0)).await;
     drop(nodes.pop());
     {
         let mut world = shared.lock();

@@ -57,26 +57,26 @@ async fn a_start_asks_for_nothing_that_it_owns_already() {
 async fn what_cannot_be_written_is_not_answered_and_not_lost() {
     let (shared, node, dir) = alone("10.32.0.0/29");
     let kept = node.add("kept").await.unwrap();
-    let free = node.service.stand().free4;
+    let free = node.service.stats().free4;
     node.service.lock().journal.break_writes();
 
     assert!(matches!(node.add("new").await, Err(BackendError::Internal(_))));
-    assert_eq!(node.service.stand().free4, free, "the address is free again");
+    assert_eq!(node.service.stats().free4, free, "the address is free again");
     let claimed = node.service.claim(&key("c"), "10.32.0.4".parse().unwrap(), &facts(&key("c")));
     assert!(matches!(claimed, Err(crate::leases::ClaimFailed::Service(_))));
     // What is leased on disk stays leased in memory: a restart would find it so.
     assert!(node.service.release(&key("kept")).is_err());
     assert!(node.service.release_one(&key("kept"), kept).is_err());
     assert_eq!(node.service.holder(kept), Some(key("kept")));
-    assert_eq!(node.service.stand().free4, free);
+    assert_eq!(node.service.stats().free4, free);
     assert_eq!(node.service.leases().len(), 1);
-    assert!(node.service.stand().unwritten.is_some_and(|why| why.contains("lease store")));
+    assert!(node.service.stats().unwritten.is_some_and(|why| why.contains("lease store")));
 
     node.service.lock().journal.mend_writes();
     let mut held = BTreeSet::from([kept]);
     for id in 0..free {
         assert!(held.insert(node.add(&id.to_string()).await.unwrap()));
-        assert_eq!(node.service.stand().unwritten, None);
+        assert_eq!(node.service.stats().unwritten, None);
     }
     drop(node);
     let again = Node::start(&shared, 1, &dir);
@@ -101,19 +101,19 @@ async fn a_removed_store_is_written_anew() {
 async fn without_its_directory_nothing_is_promised() {
     let (_shared, node, dir) = alone("10.32.0.0/24");
     let kept = node.add("kept").await.unwrap();
-    let free = node.service.stand().free4;
+    let free = node.service.stats().free4;
     std::fs::remove_dir_all(&dir).unwrap();
     let refused = node.add("new").await.unwrap_err();
     assert!(matches!(&refused, BackendError::Internal(why) if why.contains("leases1.json")));
     assert!(node.service.release(&key("kept")).is_err());
     assert_eq!(node.service.holder(kept), Some(key("kept")));
-    assert_eq!(node.service.stand().free4, free);
+    assert_eq!(node.service.stats().free4, free);
     node.service.retry_writing();
-    assert!(node.service.stand().unwritten.is_some());
+    assert!(node.service.stats().unwritten.is_some());
     std::fs::create_dir_all(&dir).unwrap();
     // Nobody has to ask for a pod.
     node.service.retry_writing();
-    assert_eq!(node.service.stand().unwritten, None);
+    assert_eq!(node.service.stats().unwritten, None);
     node.add("new").await.unwrap();
     check_unique([&node]);
 }
@@ -128,10 +128,10 @@ async fn a_retry_needs_no_room_for_all_leases() {
     node.service.lock().journal.break_writes();
     node.add("b").await.unwrap_err();
     node.service.retry_writing();
-    assert!(node.service.stand().unwritten.is_some());
+    assert!(node.service.stats().unwritten.is_some());
     node.service.lock().journal.mend_writes();
     node.service.retry_writing();
-    assert_eq!((node.service.stand().unwritten, file()), (None, before));
+    assert_eq!((node.service.stats().unwritten, file()), (None, before));
     assert_eq!(node.service.leases().len(), 1);
 }
 
@@ -139,15 +139,15 @@ async fn a_retry_needs_no_room_for_all_leases() {
 async fn the_ledger_never_goes_back() {
     let (shared, node, _dir) = alone("10.32.0.0/24");
     let before = Arc::clone(&shared.lock().ledger);
-    let given = node.service.lock().table.donation(false, None).unwrap();
+    let given = node.service.lock().table.donation(Family::V4, None).unwrap();
     let op = Op::Transfer { from: node.seat.me, to: super::node(2), prefix: given };
     shared.apply(node.seat.next_request(), op);
     node.service.follow(&shared.lock().ledger.clone());
-    let owned = node.service.stand().owned4;
+    let owned = node.service.stats().owned4;
     // Another task comes late with what it had read before.
     node.service.follow(&before);
-    assert_eq!(node.service.stand().owned4, owned);
-    for id in 0..node.service.stand().free4 {
+    assert_eq!(node.service.stats().owned4, owned);
+    for id in 0..node.service.stats().free4 {
         let address = node.add(&id.to_string()).await.unwrap();
         assert!(!given.contains(&address), "{address} was given away");
     }
@@ -166,8 +166,8 @@ async fn two_cannot_have_one_host_port() {
         ..facts(&key(id))
     };
     let (a, b) = (key("a"), key("b"));
-    node.service.allocate(&a, false, None, &with_port("a"), LONG).await.unwrap();
-    let taken = node.service.allocate(&b, false, None, &with_port("b"), LONG).await;
+    node.service.allocate(&a, Family::V4, None, &with_port("a"), LONG).await.unwrap();
+    let taken = node.service.allocate(&b, Family::V4, None, &with_port("b"), LONG).await;
     assert!(matches!(taken, Err(BackendError::Conflict(why)) if why.contains("80/tcp")));
     // Nor by way of a later change.
     node.add("b").await.unwrap();
@@ -195,7 +195,7 @@ async fn host_ports_stay_with_the_first_interface_of_a_container() {
     let facts = LeaseFacts { port_mappings: vec![port(80), port(81)], ..facts(&key("a")) };
     // Twice: an ADD may be repeated.
     for key in [&first, &second, &first, &second] {
-        service.allocate(key, false, None, &facts, LONG).await.unwrap();
+        service.allocate(key, Family::V4, None, &facts, LONG).await.unwrap();
         service.update_facts(key, &facts).unwrap();
     }
     assert_eq!(service.lease(&first).unwrap().port_mappings, facts.port_mappings);
@@ -222,19 +222,19 @@ async fn a_new_sandbox_of_a_pod_takes_over_from_those_before() {
         ..facts(key)
     };
     let [gone, left, new, other] = ["gone", "left", "new", "other"].map(key);
-    service.allocate(&gone, false, None, &of(&gone, "u1"), LONG).await.unwrap();
+    service.allocate(&gone, Family::V4, None, &of(&gone, "u1"), LONG).await.unwrap();
     assert!(service.earlier(&left, &of(&left, "u1")).is_empty(), "they come in any order");
     tokio::time::advance(LONG).await;
 
     let earlier = service.earlier(&left, &of(&left, "u1"));
     service.end_earlier(earlier, &BTreeSet::new()).unwrap();
     assert_eq!(service.lease(&gone), None, "it has no interface");
-    service.allocate(&left, false, None, &of(&left, "u1"), LONG).await.unwrap();
+    service.allocate(&left, Family::V4, None, &of(&left, "u1"), LONG).await.unwrap();
 
     let earlier = service.earlier(&new, &of(&new, "u1"));
     service.end_earlier(earlier, &BTreeSet::from([left.clone()])).unwrap();
     assert_eq!(service.lease(&left).unwrap().port_mappings, []);
-    service.allocate(&new, false, None, &of(&new, "u1"), LONG).await.unwrap();
+    service.allocate(&new, Family::V4, None, &of(&new, "u1"), LONG).await.unwrap();
     assert_eq!(service.lease(&new).unwrap().port_mappings.len(), 1);
 
     // Another pod of that name, as of a StatefulSet, and one whose uid nobody tells.
@@ -260,9 +260,9 @@ async fn a_list_ends_nothing_of_another_network() {
         [("a", Some("weft")), ("b", Some("weft")), ("c", Some("custom")), ("before", None)]
     {
         let facts = of(network, id);
-        node.service.allocate(&key(id), false, None, &facts, LONG).await.unwrap();
+        node.service.allocate(&key(id), Family::V4, None, &facts, LONG).await.unwrap();
     }
-    node.service.allocate_anyone(false, None, LONG).await.unwrap();
+    node.service.allocate_anyone(Family::V4, None, LONG).await.unwrap();
     let unlisted = |node: &Node, network: Option<&str>, keep: &[&str]| -> Vec<String> {
         let keep = keep.iter().map(|id| key(id)).collect();
         let request = GcRequest { keep, network: network.map(str::to_owned) };
@@ -289,8 +289,8 @@ async fn anyone_gets_a_new_address_each_time() {
     let (shared, first, dir) = alone("10.32.0.0/24");
     let service = &first.service;
     let (a, b) = tokio::join!(
-        service.allocate_anyone(false, None, LONG),
-        service.allocate_anyone(false, None, LONG),
+        service.allocate_anyone(Family::V4, None, LONG),
+        service.allocate_anyone(Family::V4, None, LONG),
     );
     let (a, b) = (a.unwrap(), b.unwrap());
     assert_ne!(a, b);
@@ -355,7 +355,8 @@ async fn a_lease_store_that_was_removed_is_written_anew() {
 async fn the_address_chosen_for_the_node_goes_to_no_pod() {
     use crate::leases::{Gate, http_key};
     let (_shared, node, _dir) = alone("10.32.0.0/24");
-    let next = node.service.lock().table.clone().allocate(&key("pod"), false, None, 0).unwrap();
+    let next =
+        node.service.lock().table.clone().allocate(&key("pod"), Family::V4, None, 0).unwrap();
     node.service.keep_for_node(next);
     node.service.set_gate(Gate::Asking);
     let (pod, ()) = tokio::join!(node.add("pod"), async {
@@ -371,7 +372,7 @@ async fn behind_a_closed_gate_nothing_new_is_given_out_and_all_else_works() {
     let (_shared, node, _dir) = alone("10.32.0.0/24");
     let a = node.add("a").await.unwrap();
     node.service.set_gate(Gate::Asking);
-    let hurried = node.service.allocate_anyone(false, None, Duration::ZERO).await;
+    let hurried = node.service.allocate_anyone(Family::V4, None, Duration::ZERO).await;
     assert_eq!(hurried, Err(BackendError::NotReady(ASKING.to_owned())));
     let (later, ()) = tokio::join!(node.add("later"), async {
         assert_eq!(node.add("a").await.unwrap(), a, "what is leased is leased");
@@ -383,7 +384,7 @@ async fn behind_a_closed_gate_nothing_new_is_given_out_and_all_else_works() {
     node.service.set_gate(Gate::Closed(why.to_owned()));
     assert_eq!(node.add("new").await, Err(BackendError::NotReady(why.to_owned())));
     let facts = LeaseFacts::default();
-    let anyone = node.service.allocate_anyone(false, None, Duration::from_secs(5)).await;
+    let anyone = node.service.allocate_anyone(Family::V4, None, Duration::from_secs(5)).await;
     assert_eq!(anyone, Err(BackendError::NotReady(why.to_owned())));
     let own = crate::leases::http_key("weave:expose");
     assert!(node.service.claim(&own, "10.32.0.9".parse().unwrap(), &facts).is_err());

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use weft_ipam::ledger::Ledger;
+use weft_proto::Family;
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::frame::Frame;
 use weft_proto::id::{ClusterId, NodeId, RequestId};
@@ -286,7 +287,7 @@ impl Node {
         patience: Duration,
     ) -> Result<IpAddr, super::BackendError> {
         let key = key(id);
-        let answer = self.service.allocate(&key, false, None, &facts(&key), patience).await;
+        let answer = self.service.allocate(&key, Family::V4, None, &facts(&key), patience).await;
         answer.map(|(address, _)| address)
     }
 }

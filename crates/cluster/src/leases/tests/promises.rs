@@ -23,14 +23,15 @@ async fn ask(node: &Node) -> Result<DonateReply, String> {
 
 async fn fill(node: &Node, tag: &str) -> Vec<IpAddr> {
     let mut all = Vec::new();
-    for at in 0..node.service.stand().free4 {
+    for at in 0..node.service.stats().free4 {
         all.push(node.add(&format!("{tag}{at}")).await.unwrap());
     }
     all
 }
 
 fn usable(shared: &Shared) -> usize {
-    RANGE.parse::<IpNet>().unwrap().hosts().count() - shared.lock().ledger.unowned(false) as usize
+    RANGE.parse::<IpNet>().unwrap().hosts().count()
+        - shared.lock().ledger.unowned(Family::V4) as usize
 }
 
 /// Withheld and promised by a life that ends with the transfer in `fate`.
@@ -45,7 +46,7 @@ async fn crash(fate: Option<Fate>) -> (Arc<Shared>, TempDir, IpNet) {
         }
         None => {
             // The end comes between the disk and the proposal.
-            let prefix = first.service.lock().table.donation(false, None).unwrap();
+            let prefix = first.service.lock().table.donation(Family::V4, None).unwrap();
             let path = dir.join("promises1.json");
             PendingTransfers::open(&path).unwrap().add(Promise { prefix, to: node(2) }).unwrap();
             prefix
@@ -64,7 +65,7 @@ async fn next_life(shared: &Arc<Shared>, dir: &TempDir, prefix: IpNet) {
     assert!(taken.iter().all(|a| !prefix.contains(a)), "{prefix} was promised");
     again.donations.settle_open().await;
     assert_eq!(again.donations.open(), [prefix]);
-    assert_eq!(again.service.stand().free4, 0);
+    assert_eq!(again.service.stats().free4, 0);
 
     shared.set(Fate::Works);
     again.donations.settle_open().await;
@@ -79,7 +80,7 @@ async fn next_life(shared: &Arc<Shared>, dir: &TempDir, prefix: IpNet) {
 async fn crash_before_the_promise_is_written() {
     let (shared, dir) = rich();
     let first = Node::start(&shared, 1, &dir);
-    let prefix = first.service.lock().table.donation(false, None).unwrap();
+    let prefix = first.service.lock().table.donation(Family::V4, None).unwrap();
     first.service.lock().table.withhold(prefix).unwrap();
     drop(first);
     let again = Node::start(&shared, 1, &dir);
@@ -118,9 +119,9 @@ async fn a_refused_promise_is_free_again_and_wakes_who_waits() {
     let service = Arc::clone(&first.service);
     let waits = tokio::spawn(async move {
         let key = key("waits");
-        service.allocate(&key, false, None, &facts(&key), LONG).await
+        service.allocate(&key, Family::V4, None, &facts(&key), LONG).await
     });
-    until("it waits", || !first.service.stand().waiting.is_empty()).await;
+    until("it waits", || !first.service.stats().waiting.is_empty()).await;
     shared.set(Fate::Works);
     first.donations.settle_open().await;
     waits.await.unwrap().unwrap();
@@ -185,14 +186,14 @@ async fn a_promise_that_cannot_be_written_is_not_made() {
     // A directory where the temporary file should go.
     let block = dir.join(".promises1.json.weft-new");
     std::fs::create_dir(&block).unwrap();
-    let free = first.service.stand().free4;
+    let free = first.service.stats().free4;
     assert!(ask(&first).await.unwrap_err().contains("promises1.json"));
     assert_eq!(shared.lock().ledger.blocks_of(node(2)).count(), 0);
     // Until it is certainly not on disk it stays withheld; then it is free.
-    assert!(first.service.stand().free4 < free);
+    assert!(first.service.stats().free4 < free);
     std::fs::remove_dir(&block).unwrap();
     first.donations.settle_open().await;
-    assert_eq!(first.service.stand().free4, free);
+    assert_eq!(first.service.stats().free4, free);
     assert!(matches!(ask(&first).await, Ok(DonateReply::Given { .. })));
 }
 
@@ -213,7 +214,7 @@ async fn hang_up(steps: usize, others: bool) {
     let first = Node::start(&shared, 1, &dir);
     let block = dir.join(".promises1.json.weft-new");
     std::fs::create_dir(&block).unwrap();
-    let free = first.service.stand().free4;
+    let free = first.service.stats().free4;
     let mut asking = Box::pin(ask(&first));
     for _ in 0..steps {
         tokio::select! {
@@ -228,13 +229,13 @@ async fn hang_up(steps: usize, others: bool) {
         }
     }
     drop(asking);
-    assert!(first.service.stand().free4 < free);
+    assert!(first.service.stats().free4 < free);
     // What is still being written must fail, too.
     until("all writes are over", || first.donations.is_idle()).await;
     std::fs::remove_dir(&block).unwrap();
     for _ in 0..100 {
         first.donations.settle_open().await;
-        if first.service.stand().free4 == free {
+        if first.service.stats().free4 == free {
             return;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -248,19 +249,19 @@ async fn hang_up(steps: usize, others: bool) {
 async fn who_cannot_keep_a_promise_makes_no_more() {
     let (shared, dir) = rich();
     let first = Node::start(&shared, 1, &dir);
-    let free = first.service.stand().free4;
+    let free = first.service.stats().free4;
     let free_after_ten_tries = async || {
         for _ in 0..10 {
             let _ = ask(&first).await;
         }
-        first.service.stand().free4
+        first.service.stats().free4
     };
     let block = dir.join(".promises1.json.weft-new");
     std::fs::create_dir(&block).unwrap();
     assert!(free_after_ten_tries().await >= free / 2);
     std::fs::remove_dir(&block).unwrap();
     first.donations.settle_open().await;
-    assert_eq!(first.service.stand().free4, free);
+    assert_eq!(first.service.stats().free4, free);
     shared.set(Fate::NoQuorum);
     assert!(free_after_ten_tries().await >= free / 2);
     shared.set(Fate::Works);
@@ -292,11 +293,11 @@ async fn an_idle_fragment_goes_back_to_the_ledger() {
         let fragment: IpNet = "10.32.0.201/32".parse().unwrap();
         let (shared, dir) = with_fragments(&[fragment]);
         let first = Node::start(&shared, 1, &dir);
-        assert_eq!(first.service.stand().free4, 16);
+        assert_eq!(first.service.stats().free4, 16);
         shared.set(fate);
         first.donations.give_back().await;
         assert_eq!(first.donations.open().is_empty(), fate == Fate::Works);
-        assert_eq!(first.service.stand().free4, 15, "{fate:?}");
+        assert_eq!(first.service.stats().free4, 15, "{fate:?}");
         drop(first);
 
         shared.set(Fate::Works);
@@ -306,7 +307,7 @@ async fn an_idle_fragment_goes_back_to_the_ledger() {
         again.donations.give_back().await;
         assert!(again.donations.open().is_empty());
         let owner = shared.lock().ledger.owner_of(fragment.addr());
-        assert_eq!((owner, again.service.stand().free4), (None, 15), "{fate:?}");
+        assert_eq!((owner, again.service.stats().free4), (None, 15), "{fate:?}");
     }
 }
 
@@ -320,14 +321,14 @@ async fn one_fragment_at_a_time_is_on_its_way_back() {
     let free_after_two_tries = async || {
         first.donations.give_back().await;
         first.donations.give_back().await;
-        first.service.stand().free4
+        first.service.stats().free4
     };
     let block = dir.join(".promises1.json.weft-new");
     std::fs::create_dir(&block).unwrap();
     assert_eq!(free_after_two_tries().await, 16);
     std::fs::remove_dir(&block).unwrap();
     first.donations.settle_open().await;
-    assert_eq!(first.service.stand().free4, 17, "it was never promised");
+    assert_eq!(first.service.stats().free4, 17, "it was never promised");
     shared.set(Fate::NoQuorum);
     assert_eq!(free_after_two_tries().await, 16);
     shared.set(Fate::Works);

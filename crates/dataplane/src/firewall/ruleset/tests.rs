@@ -1,7 +1,7 @@
 //! Which chains there are, and what their rules begin with.
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use weft_proto::names::{ENCRYPTION_PORT, MESH_PORT, VXLAN_PORT};
+use weft_proto::id::NodeId;
 
 use super::super::transaction;
 use super::*;
@@ -25,13 +25,11 @@ fn rules_for(own: Option<&[IpNet]>, host_ports: bool, encryption: EncryptionMode
         own,
         overlay: Some([10, 32, 0, 1].into()),
         underlay: &underlay,
-        mesh_port: MESH_PORT,
-        vxlan_port: VXLAN_PORT,
-        encryption,
-        encryption_port: ENCRYPTION_PORT,
-        direct_routing: false,
-        fast_path: true,
-        keeps_ports: false,
+        config: &DataplaneConfig {
+            encryption,
+            fast_path: true,
+            ..DataplaneConfig::new("n1", NodeId([1; 16]))
+        },
     };
     ruleset(wanted)
 }

@@ -9,14 +9,15 @@
 //! changes nobody's rules, and they decide about everything else. Elsewhere there is none, since the
 //! kernel finds routes faster as long as it has no other rules than its own.
 
-mod question;
-mod rule;
+pub mod question;
+pub mod rule;
 
 use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 use nix::libc::EOPNOTSUPP;
-use weft_proto::api::Condition;
+use weft_proto::Family;
+use weft_proto::api::{Condition, Reason};
 
 use self::question::{Past, Surroundings};
 use self::rule::{Own, Rule};
@@ -37,19 +38,19 @@ pub(crate) struct Outcome {
 /// Sees to it that packets for pods go by weft's routes.
 pub(crate) fn look(kernel: &mut Requests, desired: &Desired, observed: &Observed) -> Outcome {
     let mut out = Outcome::default();
-    for ipv6 in [false, true] {
-        let of_family = |range: &&IpNet| range.addr().is_ipv6() == ipv6;
+    for family in Family::ALL {
+        let of_family = |range: &&IpNet| Family::of_net(range) == family;
         let ranges: Vec<_> = desired.ranges.iter().filter(of_family).map(IpNet::trunc).collect();
         if ranges.is_empty() {
             continue;
         }
         // A kernel without such rules has none in the way.
-        let Ok(rules) = rule::read(kernel, ipv6) else { continue };
+        let Ok(rules) = rule::read(kernel, family) else { continue };
         let own: BTreeSet<Own> = rules.iter().filter_map(Rule::own).collect();
         // Mostly nobody has such rules, and there may be thousands of peers.
         let mut found = None;
         let past = |rule: &Rule| {
-            let found = found.get_or_insert_with(|| Surroundings::new(ipv6, desired, observed));
+            let found = found.get_or_insert_with(|| Surroundings::new(family, desired, observed));
             found.past(kernel, rule, &ranges)
         };
         let (wanted, named) = wanted(&ranges, &rules, &own, past);
@@ -71,9 +72,9 @@ pub(crate) fn look(kernel: &mut Requests, desired: &Desired, observed: &Observed
 
 /// Removes every rule of ours.
 pub(crate) fn remove(kernel: &mut Requests) -> Result<(), DataplaneError> {
-    for ipv6 in [false, true] {
+    for family in Family::ALL {
         let failed = |why: Refused| failed("remove routing rules", &why);
-        let rules = match rule::read(kernel, ipv6) {
+        let rules = match rule::read(kernel, family) {
             Err(why) if why.errno == EOPNOTSUPP => continue,
             read => read.map_err(failed)?,
         };
@@ -121,18 +122,12 @@ fn wanted(
     (there.map(at).unwrap_or_default(), named)
 }
 
-/// What the kernel, or somebody in its place, may say of rules and routes.
-pub(crate) fn read_anything(payload: &[u8]) {
-    let _ = Rule::parse(payload);
-    let _ = question::parse(payload);
-}
-
 fn led_past(rule: &Rule, found: &Past, ranges: &[IpNet]) -> Condition {
     let ip = if found.to.is_ipv6() { "ip -6" } else { "ip" };
     let range = ranges.iter().find(|range| range.contains(&found.to)).map(ToString::to_string);
     let priority = rule.priority.saturating_sub(1).clamp(1, 100);
     condition(
-        "RouteOverlap",
+        Reason::RouteOverlap,
         format!(
             "packets to pods {}: because of a rule (`{ip} rule`, priority {}), the kernel asks {} \
              before table main, where weft's routes are",
@@ -152,7 +147,7 @@ fn led_past(rule: &Rule, found: &Past, ranges: &[IpNet]) -> Condition {
 fn not_added(own: Own, why: &Refused) -> Condition {
     let hint = refusal::of_netlink(why.errno).unwrap_or(refusal::AGAIN);
     condition(
-        "RouteOverlap",
+        Reason::RouteOverlap,
         format!(
             "another program's routing rule leads packets for pods past weft's routes, and the \
              kernel refuses the rule `{own}`, which would help: {why}"

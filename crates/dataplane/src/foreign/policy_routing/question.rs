@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use nix::libc::{EACCES, EHOSTUNREACH, ENETUNREACH, RTM_GETROUTE};
+use weft_proto::Family;
 
 use super::rule::Rule;
 use crate::apply::family;
@@ -50,15 +51,15 @@ pub(crate) struct Surroundings<'a> {
     to: Vec<IpAddr>,
 }
 
-pub(crate) struct RouteAnswer {
+pub struct RouteAnswer {
     table: u32,
     length: u8,
     device: Option<u32>,
 }
 
 impl<'a> Surroundings<'a> {
-    pub(crate) fn new(ipv6: bool, desired: &Desired, observed: &'a Observed) -> Self {
-        let of_family = |ip: &IpAddr| ip.is_ipv6() == ipv6;
+    pub(crate) fn new(family: Family, desired: &Desired, observed: &'a Observed) -> Self {
+        let of_family = |ip: &IpAddr| Family::of(*ip) == family;
         let host = addresses(&observed.host).filter(of_family);
         let index = |dev: &String| observed.links.get(dev).map(|link| link.index);
         let pods = observed.pod_routes.iter().filter(|(net, _)| of_family(&net.addr()));
@@ -68,7 +69,7 @@ impl<'a> Surroundings<'a> {
         let far = peers.map(|((net, _), _)| net.addr()).find(of_family);
         Self {
             observed,
-            node: desired.source(ipv6).into_iter().chain(host).collect(),
+            node: desired.source(family).into_iter().chain(host).collect(),
             to: pods.keys().next().copied().into_iter().chain(far).collect(),
             pods,
         }
@@ -159,7 +160,7 @@ fn ask(
     Ok(found)
 }
 
-pub(crate) fn parse(payload: &[u8]) -> Option<RouteAnswer> {
+pub fn parse(payload: &[u8]) -> Option<RouteAnswer> {
     let body = payload.get(12..)?;
     let number = |kind| attr(body, kind).and_then(|value| u32_at(value, 0));
     // Of several ways, the first: length, flags, weight, device.

@@ -5,13 +5,14 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use nix::libc::{EEXIST, ENOENT, RT_TABLE_MAIN, RTM_DELRULE, RTM_GETRULE, RTM_NEWRULE};
+use weft_proto::Family;
 use weft_proto::names::{ENCRYPTION_TABLE, RT_PROTOCOL};
 
 use crate::addresses::{TABLE_LOCAL, TABLE_MAIN};
 use crate::apply::family;
 use weft_netlink::codec::{
-    AF_INET, AF_INET6, F_ACK, F_CREATE, F_EXCL, FRA_IIFNAME, FRA_PRIORITY, FRA_PROTOCOL, FRA_TABLE,
-    Writer, attr, attrs, ip, text, u32_at,
+    F_ACK, F_CREATE, F_EXCL, FRA_IIFNAME, FRA_PRIORITY, FRA_PROTOCOL, FRA_TABLE, Writer, attr,
+    attrs, ip, text, u32_at,
 };
 use weft_netlink::socket::{Refused, Requests};
 
@@ -30,7 +31,7 @@ const PROHIBIT: u8 = 8;
 
 /// A routing rule.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Rule {
+pub struct Rule {
     /// The smallest comes first.
     pub(crate) priority: u32,
     /// Only for packets from there.
@@ -61,7 +62,7 @@ impl Display for Own {
 }
 
 impl Rule {
-    pub(crate) fn parse(payload: &[u8]) -> Option<Self> {
+    pub fn parse(payload: &[u8]) -> Option<Self> {
         let (header, body) = payload.split_at_checked(12)?;
         let number = |kind| attr(body, kind).and_then(|value| u32_at(value, 0));
         let inverted = u32_at(header, 8)? & INVERTED != 0;
@@ -106,9 +107,8 @@ impl Rule {
 }
 
 /// All rules of a family.
-pub(crate) fn read(kernel: &mut Requests, ipv6: bool) -> Result<Vec<Rule>, Refused> {
-    let family = if ipv6 { AF_INET6 } else { AF_INET };
-    let ask = |w: &mut Writer| w.raw(&[family, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
+pub(crate) fn read(kernel: &mut Requests, family: Family) -> Result<Vec<Rule>, Refused> {
+    let ask = |w: &mut Writer| w.raw(&[family.number(), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
     let mut found = Vec::new();
     kernel.dump(RTM_GETRULE, ask, |_, payload| found.extend(Rule::parse(payload)))?;
     Ok(found)

@@ -3,6 +3,7 @@
 use crate::tests::ns::Start as _;
 use std::sync::Arc;
 
+use weft_proto::api::Reason;
 use weft_proto::id::NodeId;
 
 use super::*;
@@ -156,7 +157,7 @@ fn a_way_to_some_pods_in_particular_is_somebodys_intention() {
     ns.sh("ip route add 10.32.2.0/26 dev far table 100 && ip rule add priority 200 lookup 100");
     let handle = ns.start(DataplaneConfig::new("n1", NodeId([1; 16])));
     settle(&handle, &intent());
-    let found = || handle.conditions().into_iter().find(|c| c.reason == "RouteOverlap");
+    let found = || handle.conditions().into_iter().find(|c| c.reason == Reason::RouteOverlap);
     eventually("named", || found().is_some());
     let told = found().unwrap();
     assert!(

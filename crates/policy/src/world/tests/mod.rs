@@ -157,7 +157,7 @@ fn unknown_pods_are_closed_or_open_as_set() {
         assert!(!world.is_known("lease-web-10.32.0.1"));
         assert_eq!(tcp(&world, B, A, 80), open);
         assert!(tcp(&world, A, B, 80), "no policy could isolate it for egress");
-        assert_eq!(world.locals()[0].missing, Some(Missing::Pod));
+        assert_eq!(world.locals()[0].missing.as_deref(), Some("Pod"));
         assert_eq!(world.locals()[0].ingress.isolated, !open);
         let told = ask(&world, B, "shop/web", 80);
         assert_eq!(told.allowed, open);
@@ -165,7 +165,7 @@ fn unknown_pods_are_closed_or_open_as_set() {
         let set = format!("POLICY_UNKNOWN={}", if open { "allow" } else { "deny" });
         assert!(told.to_string().contains(&set), "{told}");
         world.apply(put_pod(&pod("web", &json!({}), A)));
-        assert_eq!(world.locals()[0].missing, Some(Missing::Namespace));
+        assert_eq!(world.locals()[0].missing.as_deref(), Some("Namespace"));
         assert_eq!(tcp(&world, B, A, 80), open);
         world.apply(space("shop"));
         assert!(world.is_known("lease-web-10.32.0.1"));
@@ -200,7 +200,7 @@ fn another_uid_is_another_pod() {
         Change::LocalGone("lease-web-10.32.0.1".into()),
         lease("web", Some("uid-new"), A),
     ]);
-    assert_eq!(world.locals()[0].missing, Some(Missing::OtherUid));
+    assert_eq!(world.locals()[0].missing.as_deref(), Some("OtherUid"));
     let client = pod("job", &json!({ "role": "client" }), B);
     world.apply(put_pod(&client));
     assert!(!tcp(&world, B, A, 80));
@@ -493,18 +493,18 @@ fn a_node_vouches_for_its_pods_until_the_api_server_tells() {
     assert!(world.apply(word("n3", "uid-job", B)).is_empty());
     assert!(world.apply(word("n2", "another", B)).is_empty());
     world.apply(word("n2", "uid-job", B));
-    assert!(tcp(&world, B, A, 80) && world.vouched().eq([ip(B)]));
+    assert!(tcp(&world, B, A, 80) && world.reported().eq([ip(B)]));
     // The API server says something else of it, and still nothing of the address.
     assert!(world.apply(job("")).is_empty());
     let nobody = PodAddressReport { address: ip(B), node: "n2".into(), holder: None };
     world.apply(Change::PodAddressReport(nobody.clone()));
-    assert!(!tcp(&world, B, A, 80) && world.vouched().next().is_none());
+    assert!(!tcp(&world, B, A, 80) && world.reported().next().is_none());
     // Now it does.
     world.apply(word("n2", "uid-job", B));
     assert!(world.apply(job(B)).is_empty());
     assert!(
         world.apply(Change::PodAddressReport(nobody)).is_empty()
-            && world.vouched().next().is_none()
+            && world.reported().next().is_none()
     );
     // A new sandbox: the old address is told until the new one is.
     let other = "10.32.0.3";
@@ -514,7 +514,7 @@ fn a_node_vouches_for_its_pods_until_the_api_server_tells() {
     assert!(tcp(&world, other, A, 80) && !tcp(&world, B, A, 80));
     world.apply(word("n2", "uid-job", B));
     world.apply(Change::PodGone(PodRef::new("shop", "job")));
-    assert!(!tcp(&world, B, A, 80) && world.vouched().next().is_none());
+    assert!(!tcp(&world, B, A, 80) && world.reported().next().is_none());
 }
 
 #[test]
@@ -527,7 +527,7 @@ fn lists_replace_what_was_known() {
     world.apply(Change::AllPolicies(Vec::new()));
     assert_eq!(*world.state(), PolicyState::default());
     world.apply(Change::AllNamespaces(Vec::new()));
-    assert_eq!(world.locals()[0].missing, Some(Missing::Namespace));
+    assert_eq!(world.locals()[0].missing.as_deref(), Some("Namespace"));
     world.apply(Change::AllLocal(Vec::new()));
     assert_eq!(*world.state(), PolicyState::default());
     world.apply_all(vec![Change::AllPods(Vec::new()), Change::AllNodes(Vec::new())]);

@@ -1,20 +1,20 @@
-//! Doors for `tests/fuzz`: what the kernel says, and what other programs have put
-//! into it for the kernel to say.
+//! What the kernel says to the agent, and what other programs have put into it for the kernel to
+//! say.
 
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
-use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN};
-
-use super::{events, observe};
-use crate::foreign::forward_chains;
-use crate::foreign::{iptables_legacy, policy_routing};
+use weft_dataplane::foreign::policy_routing::{question, rule::Rule};
+use weft_dataplane::foreign::{forward_chains, iptables_legacy};
+use weft_dataplane::{events, observe};
 use weft_netlink::codec::{F_ACK, Writer, attrs, messages};
 use weft_netlink::nft::batch::{comment, parse_chain, parse_comment};
+use weft_proto::Family;
+use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN};
 
 /// A datagram of netlink: messages, attributes nested to any depth, links,
 /// neighbours, nexthops, and whether a notification concerns us.
-pub fn netlink(bytes: &[u8]) {
+pub(super) fn netlink(bytes: &[u8]) {
     let names = BTreeMap::from([(1, "lo"), (2, BRIDGE), (3, VXLAN)]);
     let ranges: Vec<IpNet> = "10.32.0.0/12".parse().into_iter().collect();
     let mut seen = 0;
@@ -24,7 +24,8 @@ pub fn netlink(bytes: &[u8]) {
         let _ = observe::parse_link(message.payload);
         let _ = observe::parse_neigh(message.payload, &names);
         let _ = observe::parse_nexthop(message.payload, &names);
-        policy_routing::read_anything(message.payload);
+        let _ = Rule::parse(message.payload);
+        let _ = question::parse(message.payload);
         let _ = events::route_matters(message.kind, message.payload, &[2, 3], &ranges);
         let _ = events::nft_matters(message.kind, message.payload);
         nested(message.payload, 0);
@@ -48,7 +49,7 @@ fn nested(bytes: &[u8], depth: usize) {
 }
 
 /// A message of nftables: chains, comments, and what others' rules do to packets.
-pub fn nftables(bytes: &[u8]) {
+pub(super) fn nftables(bytes: &[u8]) {
     let ranges: Vec<IpNet> =
         ["10.32.0.0/12", "fd00::/48"].iter().filter_map(|text| text.parse().ok()).collect();
     if let Some((name, _)) = bytes.get(4..).and_then(parse_chain) {
@@ -72,22 +73,22 @@ pub fn nftables(bytes: &[u8]) {
 }
 
 /// The table of iptables-legacy: entries, then where the policy is.
-pub fn legacy_table(bytes: &[u8]) {
+pub(super) fn legacy_table(bytes: &[u8]) {
     let ranges: Vec<IpNet> = "10.32.0.0/12".parse().into_iter().collect();
     if let Some((policy, entries)) = bytes.split_first_chunk::<2>() {
-        for ipv6 in [false, true] {
+        for family in Family::ALL {
             let _ = iptables_legacy::drops(
                 entries,
                 (0, usize::from(u16::from_be_bytes(*policy))),
-                ipv6,
+                family,
             );
-            let _ = iptables_legacy::names(entries, ipv6, "WEAVE", &ranges);
+            let _ = iptables_legacy::names(entries, family, "WEAVE", &ranges);
         }
     }
 }
 
 /// Inputs to start from: the links, a neighbour and a nexthop of a node.
-pub fn links() -> Vec<Vec<u8>> {
+pub(super) fn links() -> Vec<Vec<u8>> {
     let mut links = Writer::default();
     links.message(16, 0, 1, |w| {
         w.raw(&[0, 0, 0, 0, 3, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]);

@@ -13,7 +13,8 @@ pub(crate) fn status() -> Status {
             since_s: Some(312),
             ..Condition::new(
                 Health::Degraded,
-                "PeerUnreachable",
+                // As a later release may say.
+                Reason::Other("PeerUnreachable".into()),
                 "n3 does not answer",
                 "if it is gone for good: `agent rmpeer n3`",
             )

@@ -1,5 +1,4 @@
-//! Doors for `tests/fuzz`: consensus messages of other nodes, and rows of the log
-//! on disk. What decodes, encodes to what decodes to the same.
+//! Consensus messages of other nodes, and rows of the log on disk. What decodes, encodes to what decodes to the same.
 
 use openraft::EntryPayload;
 use openraft::error::{InstallSnapshotError, RaftError};
@@ -9,13 +8,12 @@ use openraft::raft::{
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use weft_proto::id::{NodeId, RaftId, RequestId};
-use weft_proto::ledger::{Command, Op};
-
-use super::types::{
+use weft_cluster::consensus::types::{
     Entry, LogId, Proposal, Seat, SnapshotMeta, StoredMembership, TypeConfig, Vote, decode, encode,
     position,
 };
+use weft_proto::id::{NodeId, RaftId, RequestId};
+use weft_proto::ledger::{Command, Op};
 
 /// Bytes are the same value again after they were written: values are compared
 /// by their bytes, for openraft's types have no equality.
@@ -28,7 +26,7 @@ fn again<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 }
 
 /// The body of a consensus message, first byte: which.
-pub fn message(bytes: &[u8]) {
+pub(super) fn message(bytes: &[u8]) {
     type Answer<T, E = openraft::error::Infallible> = Result<T, RaftError<RaftId, E>>;
     let Some((which, body)) = bytes.split_first() else { return };
     match which % 6 {
@@ -46,7 +44,7 @@ pub fn message(bytes: &[u8]) {
 }
 
 /// A row of the store, first byte: of which table.
-pub fn row(bytes: &[u8]) {
+pub(super) fn row(bytes: &[u8]) {
     let Some((which, body)) = bytes.split_first() else { return };
     match which % 6 {
         0 => {
@@ -64,7 +62,7 @@ pub fn row(bytes: &[u8]) {
 }
 
 /// Inputs to start from.
-pub fn samples() -> Vec<Vec<u8>> {
+pub(super) fn samples() -> Vec<Vec<u8>> {
     let seat = RaftId([5; 16]);
     let id = LogId::new(openraft::CommittedLeaderId::new(3, seat), 9);
     let command = Command {
@@ -105,21 +103,21 @@ pub fn samples() -> Vec<Vec<u8>> {
         done: true,
     };
     let answer: Result<_, RaftError<RaftId>> = Ok(AppendEntriesResponse::<RaftId>::Success);
-    let mut out = Vec::new();
-    let mut add = |which: u8, bytes: Result<Vec<u8>, bincode::Error>| {
-        out.push([vec![which], bytes.unwrap_or_default()].concat());
-    };
-    add(0, encode(&append));
-    add(1, encode(&VoteRequest::new(vote, Some(id))));
-    add(2, encode(&install));
-    add(3, encode(&answer));
-    for entry in &entries {
-        add(0, encode(entry));
-    }
-    add(1, encode(&vote));
-    add(2, encode(&Some(id)));
-    add(3, encode(&stored));
-    add(4, encode(&meta));
-    add(5, encode(&Some(command)));
+    let mut out = vec![
+        sample(0, &append),
+        sample(1, &VoteRequest::new(vote, Some(id))),
+        sample(2, &install),
+        sample(3, &answer),
+        sample(1, &vote),
+        sample(2, &Some(id)),
+        sample(3, &stored),
+        sample(4, &meta),
+        sample(5, &Some(command)),
+    ];
+    out.extend(entries.iter().map(|entry| sample(0, entry)));
     out
+}
+
+fn sample<T: Serialize>(which: u8, value: &T) -> Vec<u8> {
+    [vec![which], encode(value).unwrap_or_default()].concat()
 }

@@ -1,18 +1,17 @@
-//! Doors for `tests/fuzz`: bytes of other nodes go in, what must hold is asserted.
+//! Membership, records and greetings of other nodes.
 
 use std::time::{Duration, Instant};
 
-use foca::Codec;
+use foca::{Codec, Identity};
+use weft_mesh::membership::codec::SwimCodec;
+use weft_mesh::membership::swim::{Input, Swim};
+use weft_mesh::net::Liveness;
+use weft_mesh::records::table::{Offer, Records};
+use weft_mesh::transport::auth::{ClusterKeys, Facts, Role, judge, printable};
+use weft_mesh::transport::tls::raw_key;
 use weft_proto::frame::{Frame, Message};
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{Hello, LedgerHead, NodeRecord, Rumor, SyncLeaves, SyncPart};
-
-use super::net::Liveness;
-use crate::membership::codec::SwimCodec;
-use crate::membership::swim::{Input, Swim};
-use crate::records::table::{Offer, Records};
-use crate::transport::auth::{ClusterKeys, Facts, Role, judge, printable};
-use crate::transport::tls::raw_key;
 
 const ME: NodeId = NodeId([1; 16]);
 const SESSION: u64 = 1_700_000_000_000;
@@ -31,7 +30,7 @@ fn read<M: Message>(payload: &[u8]) -> Option<M> {
 }
 
 /// One packet of the membership protocol: what is read is written the same.
-pub fn swim_packet(bytes: &[u8]) {
+pub(super) fn swim_packet(bytes: &[u8]) {
     let mut rest = bytes;
     if let Ok(header) = SwimCodec.decode_header(&mut rest) {
         let mut again = Vec::new();
@@ -59,11 +58,11 @@ fn pieces(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 /// A conversation of the membership protocol, packet after packet. A packet
 /// counts as sent by whom it names, for another is refused before.
-pub fn swim_machine(bytes: &[u8]) {
+pub(super) fn swim_machine(bytes: &[u8]) {
     let mut swim = Swim::new(ME, SESSION, 7);
     let mut now = Instant::now();
     for packet in pieces(bytes).take(64) {
-        let from = SwimCodec.decode_header(packet).map_or(NodeId([2; 16]), |h| h.src.node);
+        let from = SwimCodec.decode_header(packet).map_or(NodeId([2; 16]), |h| h.src.addr());
         if from == ME {
             continue;
         }
@@ -84,7 +83,7 @@ pub fn swim_machine(bytes: &[u8]) {
 }
 
 /// Inputs to start from: what two nodes say to each other.
-pub fn swim_conversation() -> Vec<Vec<u8>> {
+pub(super) fn swim_conversation() -> Vec<Vec<u8>> {
     let mut now = Instant::now();
     let other = NodeId([2; 16]);
     let mut nodes = [Swim::new(ME, SESSION, 1), Swim::new(other, SESSION, 2)];
@@ -141,7 +140,7 @@ fn stamps(store: &Records) -> Vec<(NodeId, u64, u64)> {
 
 /// Records of others (the payload of a rumor): whatever they say, the own
 /// record stays the own, and what is kept is valid and bounded.
-pub fn records(bytes: &[u8]) {
+pub(super) fn records(bytes: &[u8]) {
     differences(bytes);
     let Some(rumor) = read::<Rumor>(bytes) else { return };
     let mut store = Records::new(own());
@@ -188,7 +187,7 @@ pub fn records(bytes: &[u8]) {
 
 /// A greeting, judged; and the key of a TLS handshake. Without the key no
 /// greeting has a proof that holds, and what is said of it is short and printable.
-pub fn greeting(bytes: &[u8]) {
+pub(super) fn greeting(bytes: &[u8]) {
     let _ = raw_key(bytes);
     let Some(peer) = read::<Hello>(bytes) else { return };
     let keys = ClusterKeys::new(&["not in any input".to_owned()]);

@@ -1,18 +1,17 @@
-//! Doors for `tests/fuzz`: objects of the API server, and what the kernel tells of
-//! packets, connections and sets.
+//! Network policy: objects of the API server, and what the kernel tells of packets, connections
+//! and sets.
 
 use serde_json::Value;
-
-use super::objects::{ClusterPolicy, LocalPod, Namespace, NetworkPolicy, Node, Pod, PodRef};
-use super::world::{Change, Settings, World};
-use super::{conntrack, nflog, nft};
+use weft_policy::objects::{ClusterPolicy, LocalPod, Namespace, NetworkPolicy, Node, Pod, PodRef};
+use weft_policy::world::{Change, Settings, World};
+use weft_policy::{conntrack, nflog, nft};
 use weft_proto::settings::UnknownPods;
 
 /// Most problems told of one policy.
 const PROBLEMS: usize = 17;
 
 /// A message of the log group, and the packet in it.
-pub fn logged_packet(bytes: &[u8]) {
+pub(super) fn logged_packet(bytes: &[u8]) {
     if let Some(packet) = nflog::decode(bytes) {
         assert_eq!(packet.from.is_ipv4(), packet.to.is_ipv4());
         assert!(packet.ports.is_none() || matches!(packet.protocol, 6 | 17 | 132));
@@ -23,14 +22,14 @@ pub fn logged_packet(bytes: &[u8]) {
 }
 
 /// An entry of the connection table.
-pub fn connection(bytes: &[u8]) {
+pub(super) fn connection(bytes: &[u8]) {
     if let Some(entry) = conntrack::parse(bytes) {
         assert!(entry.flow.protocol.is_some() || !format!("{entry:?}").is_empty());
     }
 }
 
 /// Sets and elements of our own table.
-pub fn sets(bytes: &[u8]) {
+pub(super) fn sets(bytes: &[u8]) {
     if let Some((name, _)) = nft::kernel::parse_set(bytes) {
         assert!(name.len() <= 3 * bytes.len());
     }
@@ -43,7 +42,7 @@ pub fn sets(bytes: &[u8]) {
 /// Objects of the API server, one JSON object a line, of any kind: all of them are
 /// put into a world. Whatever they say, the world compiles, and the order in which
 /// they came makes no difference.
-pub fn objects(bytes: &[u8]) {
+pub(super) fn objects(bytes: &[u8]) {
     let lines = || bytes.split(|b| *b == b'\n').take(32);
     let changes = |line: &[u8]| -> Vec<Change> {
         let Ok(value) = serde_json::from_slice::<Value>(line) else { return Vec::new() };

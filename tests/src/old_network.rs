@@ -1,17 +1,27 @@
-//! A cluster that begins with flannel: see [`weft_lab::flannel`].
+//! A cluster that begins with another network: see [`weft_lab::old_network`].
 
 use std::net::IpAddr;
 
 use anyhow::Result;
-use weft_lab::flannel;
 use weft_lab::netns::Netns;
+pub use weft_lab::old_network::OldNetwork;
 use weft_lab::topology::PodPlan;
+use weft_lab::weaver::Weaver;
 
 use crate::cluster::Cluster;
 
-pub use weft_lab::flannel::RANGE;
+/// What it has of that network.
+#[derive(Debug)]
+pub struct Old {
+    /// Which one.
+    pub network: OldNetwork,
+    /// Its pods.
+    pub pods: Vec<OldPod>,
+    /// Its agents, if it has such.
+    pub agents: Vec<Weaver>,
+}
 
-/// A pod that flannel has wired.
+/// A pod that its plugin has wired.
 #[derive(Debug)]
 pub struct OldPod {
     /// Names.
@@ -36,25 +46,29 @@ impl OldPod {
 }
 
 /// Wires all nodes of a cluster whose agents have not started, with so many pods on each.
-pub fn wire(cluster: &mut Cluster, pods: usize) -> Result<Vec<OldPod>> {
-    let mut out = Vec::new();
+pub fn wire(cluster: &mut Cluster, network: OldNetwork, pods: usize) -> Result<Old> {
+    let mut out = Old { network, pods: Vec::new(), agents: Vec::new() };
     for plan in cluster.plan.nodes.clone() {
         let spec = cluster.node_mut(plan.number).spec_mut();
-        let cache = spec.directory.join(flannel::CACHE).display().to_string();
-        spec.env.push(("CNI_CACHE_DIR".to_owned(), cache));
+        spec.env.extend(network.variables(&spec.directory));
         let (directory, conf_dir) = (spec.directory.clone(), spec.conf_dir());
-        flannel::wire(&cluster.plan, &plan, &directory, &conf_dir)?;
+        out.agents.extend(network.wire(&cluster.plan, &plan, &directory, &conf_dir)?);
         for last in 10..10 + pods {
-            out.push(add_pod(cluster, plan.number, last)?);
+            out.pods.push(add_pod(cluster, network, plan.number, last)?);
         }
     }
     Ok(out)
 }
 
-/// A pod as flannel's plugin makes one, with the last byte of its address.
-pub fn add_pod(cluster: &Cluster, number: usize, last: usize) -> Result<OldPod> {
+/// A pod as that network's plugin makes one; flannel's address ends with `last`.
+pub fn add_pod(
+    cluster: &Cluster,
+    network: OldNetwork,
+    number: usize,
+    last: usize,
+) -> Result<OldPod> {
     let node = cluster.node(number);
-    let plan = node.sandbox()?;
-    let address = flannel::attach(&node.plan, &node.spec().directory, &plan, last)?;
+    let mut plan = node.sandbox()?;
+    let address = network.attach(&node.plan, &node.spec().directory, &mut plan, last)?;
     Ok(OldPod { plan, address })
 }

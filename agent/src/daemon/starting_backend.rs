@@ -3,61 +3,124 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
+use anyhow::Result;
 use ipnet::IpNet;
-use tokio::net::{TcpListener, UnixListener};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinHandle;
+use weft_ipam::Ledger;
 use weft_proto::api::{
-    AttachRequest, Attachment, Condition, ConsensusStatus, DataplaneStatus, GcReply, GcRequest,
-    Health, IpamStatus, LeaseInfo, MeshStatus, NodeStatus, OverlayStatus, Readiness, Status,
+    AttachRequest, Attachment, ClusterStatus, Condition, ConsensusStatus, DataplaneStatus, GcReply,
+    GcRequest, Health, IpamStatus, LeaseInfo, MeshStatus, NodeStatus, NodeTakeover, OverlayStatus,
+    Readiness, Reason, Status,
 };
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::id::NodeId;
+use weft_proto::settings::Takeover;
 
-use super::boot::Waits;
-use super::judge;
-use crate::api::backend::{Backend, PolicyQuestion};
+use super::listeners::Listeners;
+use crate::api::backend::Backend;
 use crate::api::{self, Token};
 use crate::daemon::status::explain_unready;
+use crate::kubernetes::{denied, publish_events};
+use crate::nodes::ask::Asked;
+use crate::nodes::cluster_status::cluster_status;
+use crate::takeover::steering;
 use futures_util::future::BoxFuture;
+use weft_cluster::consensus::ConsensusHandle;
 use weft_cluster::leases::BackendError;
-use weft_config::{Callers, Config};
+use weft_config::Config;
 use weft_host::lock;
+use weft_host::machine::spawn;
 use weft_kube::Kube;
-use weft_policy::explain::Explanation;
+use weft_kube::event_queue::HOLD;
+use weft_kube::events::Emitter;
+use weft_mesh::MeshHandle;
+use weft_policy::explain::{Explanation, Question};
+
+/// Conditions while the agent is not up yet.
+pub(crate) type Waits = Arc<Mutex<Vec<Condition>>>;
 
 /// The daemon before there is one.
 pub(crate) struct StartingBackend {
     id: NodeId,
-    name: String,
-    ranges: Vec<IpNet>,
-    report: serde_json::Value,
-    callers: Callers,
-    started: Instant,
-    kube: Kube,
-    waits: Waits,
+    config: Config,
+    pub(crate) started: Instant,
+    kube: Option<Kube>,
+    pub(crate) waits: Waits,
+    /// Who waits for long is in touch with the others.
+    pub(crate) mesh: OnceLock<MeshHandle>,
+    /// And goes on voting, if it was in the cluster before.
+    pub(crate) consensus: OnceLock<ConsensusHandle>,
+    /// Why a new life of the agent is wanted.
+    pub(crate) renewal: watch::Sender<Option<String>>,
+}
+
+/// The same, at work.
+pub(crate) struct Room {
+    pub(crate) backend: Arc<StartingBackend>,
+    close: oneshot::Sender<()>,
+    serving: JoinHandle<()>,
+    telling: Option<JoinHandle<()>>,
+}
+
+impl Room {
+    /// Answers on the daemon's own listeners, and tells Kubernetes why the agent is not up.
+    pub(crate) fn open(backend: StartingBackend, local: &Listeners, token: &Token) -> Result<Self> {
+        let (port, socket) = local.lend()?;
+        let options = api::ApiOptions {
+            token: token.clone(),
+            callers: backend.config.api_callers,
+            limits: api::Limits::default(),
+            stats: Arc::default(),
+            pending: Arc::default(),
+        };
+        let backend = Arc::new(backend);
+        let (close, closed) = oneshot::channel();
+        let closed = async {
+            let _ = closed.await;
+        };
+        let here: Arc<dyn Backend> = Arc::clone(&backend) as Arc<dyn Backend>;
+        let serving = spawn(api::serve(port, socket, here, options, closed));
+        let telling = backend.kube.clone().map(|kube| {
+            let here = Arc::clone(&backend);
+            let told = move || (here.conditions(), HOLD);
+            spawn(publish_events::tell(Emitter::new(kube), told))
+        });
+        Ok(Self { backend, close, serving, telling })
+    }
+
+    /// Connections get a moment to end.
+    pub(crate) async fn close(self) {
+        if let Some(telling) = self.telling {
+            telling.abort();
+        }
+        let _ = self.close.send(());
+        // An error means that it was cancelled, which is an end too.
+        let _ended = self.serving.await;
+    }
 }
 
 impl StartingBackend {
-    pub(crate) fn new(config: &Config, id: NodeId, kube: Kube, waits: Waits) -> Self {
+    pub(crate) fn new(config: &Config, id: NodeId, kube: Option<Kube>, waits: Waits) -> Self {
         Self {
             id,
-            name: config.node_name.clone(),
-            ranges: config.ranges.clone(),
-            report: config.report(None),
-            callers: config.api_callers,
+            config: config.clone(),
             started: Instant::now(),
             kube,
             waits,
+            mesh: OnceLock::new(),
+            consensus: OnceLock::new(),
+            renewal: watch::Sender::new(None),
         }
     }
 
     /// Why the agent is not up.
     pub(crate) fn conditions(&self) -> Vec<Condition> {
         let mut all = lock(&self.waits).clone();
-        let denied = judge::denied(&self.kube);
+        let denied = self.kube.as_ref().and_then(denied);
         all.extend(denied.filter(|d| all.iter().all(|known| known.reason != d.reason)));
         all
     }
@@ -73,24 +136,26 @@ impl StartingBackend {
     }
 }
 
-/// Serves until closed; connections get a moment to end.
-pub(crate) async fn serve(
-    (port, socket): (Option<TcpListener>, Option<UnixListener>),
-    room: Arc<StartingBackend>,
-    token: Token,
-    closed: oneshot::Receiver<()>,
-) {
-    let options = api::ApiOptions {
-        token,
-        callers: room.callers,
-        limits: api::Limits::default(),
-        stats: Arc::default(),
-        pending: Arc::default(),
-    };
-    let closed = async {
-        let _ = closed.await;
-    };
-    api::serve(port, socket, room, options, closed).await;
+impl Asked for StartingBackend {
+    fn settings(&self) -> &Config {
+        &self.config
+    }
+
+    fn mesh(&self) -> Option<&MeshHandle> {
+        self.mesh.get()
+    }
+
+    fn ledger(&self) -> Arc<Ledger> {
+        self.consensus.get().map(ConsensusHandle::ledger).unwrap_or_default()
+    }
+
+    fn kube(&self) -> Option<&Kube> {
+        self.kube.as_ref()
+    }
+
+    fn start_anew(&self, why: String) {
+        self.renewal.send_replace(Some(why));
+    }
 }
 
 impl Backend for StartingBackend {
@@ -101,14 +166,14 @@ impl Backend for StartingBackend {
             health: conditions.iter().map(|c| c.health).max().unwrap_or_default(),
             node: NodeStatus {
                 id: self.id.to_string(),
-                name: self.name.clone(),
+                name: self.config.node_name.clone(),
                 version: env!("CARGO_PKG_VERSION").to_owned(),
-                cluster: String::new(),
+                cluster: self.ledger().cluster().map(|it| it.to_string()).unwrap_or_default(),
                 uptime_s: self.started.elapsed().as_secs(),
                 underlay: Vec::new(),
                 overlay: Vec::new(),
             },
-            mesh: MeshStatus::default(),
+            mesh: self.mesh.get().map_or_else(MeshStatus::default, MeshHandle::status),
             consensus: ConsensusStatus {
                 role: "founding".to_owned(),
                 waiting: Some(self.why()),
@@ -116,13 +181,13 @@ impl Backend for StartingBackend {
             },
             ipam: IpamStatus {
                 state: "idle".to_owned(),
-                ranges: self.ranges.clone(),
+                ranges: self.config.ranges.clone(),
                 ..IpamStatus::default()
             },
             dataplane: DataplaneStatus::default(),
             overlay: OverlayStatus::default(),
             encryption: None,
-            kubernetes: Some(self.kube.status(None)),
+            kubernetes: self.kube.as_ref().map(|kube| kube.status(None)),
             policy: None,
             conditions,
         }
@@ -133,12 +198,31 @@ impl Backend for StartingBackend {
         let ready = self
             .conditions()
             .iter()
-            .any(|it| it.reason == "OldNetwork" && it.health == Health::Degraded);
+            .any(|it| it.reason == Reason::OldNetwork && it.health == Health::Degraded);
         Readiness { ready, connectivity: false, passing: true, reasons: vec![self.why()] }
     }
 
     fn config(&self) -> serde_json::Value {
-        self.report.clone()
+        self.config.report(None)
+    }
+
+    fn cluster(&self) -> BoxFuture<'_, ClusterStatus> {
+        Box::pin(cluster_status(self))
+    }
+
+    fn takeover(
+        &self,
+        node: Option<String>,
+    ) -> BoxFuture<'_, Result<Vec<NodeTakeover>, BackendError>> {
+        Box::pin(async move { steering::look(self, node.as_deref()).await })
+    }
+
+    fn steer_takeover(
+        &self,
+        node: String,
+        wish: Takeover,
+    ) -> BoxFuture<'_, Result<NodeTakeover, BackendError>> {
+        Box::pin(async move { steering::steer(self, &node, wish).await })
     }
 
     fn attach(&self, _: AttachRequest) -> BoxFuture<'_, Result<Attachment, BackendError>> {
@@ -195,7 +279,7 @@ impl Backend for StartingBackend {
     }
 
     fn default_subnet(&self) -> Option<IpNet> {
-        self.ranges.first().copied()
+        self.config.ranges.first().copied()
     }
 
     fn prime(&self, _: Duration) -> BoxFuture<'_, Result<(), BackendError>> {
@@ -224,7 +308,7 @@ impl Backend for StartingBackend {
         self.not_yet()
     }
 
-    fn explain(&self, _: PolicyQuestion) -> BoxFuture<'_, Result<Explanation, BackendError>> {
+    fn explain(&self, _: Question) -> BoxFuture<'_, Result<Explanation, BackendError>> {
         self.not_yet()
     }
 
@@ -248,7 +332,7 @@ mod tests {
         let env = MapEnv::new([("KUBECONFIG", path.to_str().unwrap())]);
         let config = Config::parse(&env, &Flags::new()).unwrap();
         let kube = Kube::find(&config).unwrap().unwrap();
-        let room = StartingBackend::new(&config, NodeId([1; 16]), kube, Waits::default());
+        let room = StartingBackend::new(&config, NodeId([1; 16]), Some(kube), Waits::default());
         let status = room.status();
         assert_eq!((status.health, status.conditions.len()), (Health::Broken, 1));
         assert_eq!(status.conditions[0].message, "the agent is starting");

@@ -1,0 +1,83 @@
+//! What an operator hears of a takeover.
+
+use weft_proto::api::{Condition, Health, Reason};
+
+use super::survey::{Network, Plan};
+use super::{Blocked, Record};
+
+pub(super) fn half_way(record: &Record) -> Condition {
+    Condition::new(
+        Health::Ok,
+        Reason::OldNetwork,
+        format!(
+            "this node has taken over the pods of {}, whose bridge and tunnels are still there",
+            record.plugin
+        ),
+        "when all nodes have changed over, and its DaemonSet is deleted: `agent takeover --finish --all`"
+            .to_owned(),
+    )
+}
+
+pub(super) fn waiting(network: &Network, plan: &Plan) -> Condition {
+    Condition::new(
+        Health::Degraded,
+        Reason::OldNetwork,
+        format!(
+            "{} is this node's network, and weft could take over its {} pods while they run; nothing \
+             was changed",
+            network.plugin,
+            plan.pods.len()
+        ),
+        "`agent takeover --all` does it, one node after another: docs/moving-in.md".to_owned(),
+    )
+}
+
+pub(super) fn blocked(network: &Network, obstacles: &[String]) -> anyhow::Error {
+    Blocked(Condition::new(
+        Health::Broken,
+        Reason::OldNetwork,
+        format!("{} is this node's network, and weft cannot take it over", network.plugin),
+        obstacles.join("; "),
+    ))
+    .into()
+}
+
+pub(super) fn blocks_missing(why: &str) -> Condition {
+    Condition::new(
+        Health::Degraded,
+        Reason::TakeoverUnfinished,
+        format!("this node does not have its whole part of the pod network yet: {why}"),
+        "weft tries again by itself; running pods are not affected",
+    )
+}
+
+pub(super) fn unfinished(error: &anyhow::Error) -> Condition {
+    Condition::new(
+        Health::Degraded,
+        Reason::TakeoverUnfinished,
+        format!("the change of networks is not done yet: {error:#}"),
+        "weft tries again by itself; running pods keep their network".to_owned(),
+    )
+}
+
+pub(super) fn untold(record: &Record, error: &anyhow::Error) -> Condition {
+    Condition::new(
+        Health::Degraded,
+        Reason::TakeoverUnfinished,
+        format!(
+            "{} has this node's pods again, and its agent has yet to hear which addresses are free: \
+             {error:#}",
+            record.plugin
+        ),
+        "it starts by itself; to spare it the wait, delete its pod on this node",
+    )
+}
+
+pub(super) fn clash(first: &str, count: usize) -> Condition {
+    Condition::new(
+        Health::Degraded,
+        Reason::TakeoverClash,
+        format!("{count} pods of the other network have addresses of weft's pods: {first}"),
+        "delete them: their successors are weft's",
+    )
+}

@@ -1,0 +1,358 @@
+//! `agent takeover` for the whole cluster: each node says how far it is, and follows a wish that another
+//! one passes on. Only root can have it passed on, as for all that changes something.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use futures_util::future::{BoxFuture, join_all};
+use tokio::net::TcpStream;
+use tokio::sync::Mutex;
+use weft_proto::api::{Condition, Health, NodeTakeover, OldPod, Reason, Stage};
+use weft_proto::frame::{Frame, Message};
+use weft_proto::id::NodeId;
+use weft_proto::settings::Takeover;
+use weft_proto::wire::v1::{Failure, TakeoverAsk, TakeoverReply, TakeoverWish};
+
+use super::report::{Found, find, name_of};
+use super::wish::{self, Situation, Step, judge, kept, variable};
+use crate::nodes::ask::{Asked, Heard, NoAnswer, ask, others, read_json};
+use weft_cluster::leases::BackendError;
+use weft_host::machine;
+use weft_host::panics::contained;
+use weft_mesh::MeshHandle;
+use weft_mesh::net::{CallError, PeerNet, Service};
+
+/// For one node's answer: it may have to ask the agent of the other network, and all pods.
+const PATIENCE: Duration = Duration::from_secs(8);
+/// For a pod's answer. The first packet may get lost, and is sent again after a second.
+const POD: Duration = Duration::from_millis(2500);
+/// Nobody listens there (`discard`), and says so.
+const CLOSED: u16 = 9;
+/// An answer is given again for so long: several may look at the same time.
+const FRESH: Duration = Duration::from_millis(500);
+/// Most pods that are named, so that an answer stays small.
+const MOST_PODS: usize = 500;
+/// For a list of the Nodes.
+const NODES: Duration = Duration::from_secs(3);
+
+/// How far all nodes are, or the one of this name.
+pub(crate) async fn look(
+    here: &dyn Asked,
+    name: Option<&str>,
+) -> Result<Vec<NodeTakeover>, BackendError> {
+    let mut nodes = match here.mesh() {
+        Some(mesh) => {
+            let question = TakeoverAsk { wish: None };
+            let heard = ask(mesh, everybody(here, mesh, name), &question, PATIENCE).await;
+            heard.into_iter().map(read).collect()
+        }
+        None if name.is_none_or(|name| name == here.settings().node_name) => vec![tell(here).await],
+        None => Vec::new(),
+    };
+    let unheard = silent_nodes(here, &nodes, name).await;
+    nodes.extend(unheard);
+    if let (Some(name), true) = (name, nodes.is_empty()) {
+        return Err(BackendError::NotFound(format!("no agent of a node `{name}` is known here")));
+    }
+    nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(nodes)
+}
+
+/// This node among them: it is asked like the others.
+fn everybody(here: &dyn Asked, mesh: &MeshHandle, name: Option<&str>) -> BTreeMap<NodeId, String> {
+    let mut all = others(here);
+    all.insert(mesh.me(), here.settings().node_name.clone());
+    all.retain(|_, other| name.is_none_or(|name| name == other));
+    all
+}
+
+/// Nodes of Kubernetes from which nothing was heard: their pods may still need the other network.
+async fn silent_nodes(
+    here: &dyn Asked,
+    known: &[NodeTakeover],
+    name: Option<&str>,
+) -> Vec<NodeTakeover> {
+    let Some(kube) = here.kube() else { return Vec::new() };
+    let names = match tokio::time::timeout(NODES, kube.node_names()).await {
+        Ok(Ok(names)) => names,
+        _ => return Vec::new(),
+    };
+    let unheard = |node: &String| {
+        name.is_none_or(|name| name == node) && known.iter().all(|known| known.name != *node)
+    };
+    names.into_iter().filter(unheard).map(|name| silent(name, "no agent answers there")).collect()
+}
+
+/// Asks a node to go on, or back. When it answers, the wish is on its disk.
+pub(crate) async fn steer(
+    here: &dyn Asked,
+    name: &str,
+    wish: Takeover,
+) -> Result<NodeTakeover, BackendError> {
+    let Some(question) = question(wish) else {
+        return Err(BackendError::Bad("wish: on, undo or finish is expected".to_owned()));
+    };
+    let Some(mesh) = here.mesh() else {
+        let why = "this agent has not met the others yet; `agent status` says what it waits for";
+        return Err(BackendError::NotReady(why.to_owned()));
+    };
+    let heard = ask(mesh, everybody(here, mesh, Some(name)), &question, PATIENCE).await.pop();
+    let Some(heard) = heard else {
+        return Err(BackendError::NotFound(format!("no agent of a node `{name}` is known here")));
+    };
+    if let Some(Err(CallError::Refused(failure))) = &heard.answer
+        && failure.code == Failure::BAD_REQUEST
+    {
+        return Err(BackendError::Conflict(failure.message.clone()));
+    }
+    let told = read(heard);
+    match &told.problem {
+        Some(problem) if told.stage.is_none() => {
+            let why = format!("{}; {}", problem.message, problem.hint);
+            // Time does not help against an older version.
+            let lasts = problem.reason == Reason::OlderVersion;
+            Err(if lasts { BackendError::Conflict(why) } else { BackendError::NotReady(why) })
+        }
+        _ => Ok(told),
+    }
+}
+
+fn question(wish: Takeover) -> Option<TakeoverAsk> {
+    let wish = match wish {
+        Takeover::On => TakeoverWish::On,
+        Takeover::Undo => TakeoverWish::Undo,
+        Takeover::Finish => TakeoverWish::Finish,
+        Takeover::Off | Takeover::Wait => return None,
+    };
+    Some(TakeoverAsk { wish: Some(wish) })
+}
+
+/// What a node has answered, or why there is no answer.
+fn read(heard: Heard) -> NodeTakeover {
+    let Heard { name, answer } = heard;
+    let Some(answer) = answer else { return silent(name, "its agent does not answer") };
+    match read_json(answer, |told: TakeoverReply| told.json) {
+        Ok(told) => NodeTakeover { name, ..told },
+        Err(NoAnswer::OlderVersion) => {
+            let problem = Condition::new(
+                Health::Degraded,
+                Reason::OlderVersion,
+                "its agent is of an older version, which cannot be asked that",
+                "finish the upgrade of weft there first",
+            );
+            NodeTakeover { name, problem: Some(problem), ..NodeTakeover::default() }
+        }
+        Err(NoAnswer::Failed(why)) => silent(name, &why),
+    }
+}
+
+fn silent(name: String, why: &str) -> NodeTakeover {
+    let problem = Condition::new(
+        Health::Degraded,
+        Reason::AgentSilent,
+        why,
+        "see that its agent runs, with `TAKEOVER=wait` and in this version",
+    );
+    NodeTakeover { name, problem: Some(problem), ..NodeTakeover::default() }
+}
+
+/// How far this node is.
+async fn tell(here: &dyn Asked) -> NodeTakeover {
+    let config = here.settings().clone();
+    let name = config.node_name.clone();
+    let found = machine::blocking(move || {
+        let mut found = find(&config)?;
+        if found.stage != Stage::Before {
+            let attached = weft_dataplane::attached()?;
+            found.pods.extend(attached.into_iter().filter(|pod| pod.origin.is_some()));
+        }
+        anyhow::Ok(found)
+    });
+    let Found { stage, network, pods, obstacles } = match found.await {
+        Ok(Ok(found)) => found,
+        Ok(Err(error)) => return silent(name, &format!("{error:#}")),
+        Err(error) => return silent(name, &error.to_string()),
+    };
+    let pods = join_all(pods.into_iter().take(MOST_PODS).map(|pod| async move {
+        let answers = answers(pod.addresses.first().copied()).await;
+        OldPod { name: name_of(&pod), answers, addresses: pod.addresses }
+    }));
+    let pods = pods.await;
+    let (status, config) = (here.status(), here.settings());
+    let variable = variable(config);
+    let asked = kept(&config.state_dir).filter(|_| variable == Takeover::Wait);
+    let founding = status.node.cluster.is_empty() && stage != Stage::Before;
+    NodeTakeover {
+        name,
+        stage: Some(stage),
+        network,
+        pods,
+        obstacles,
+        variable,
+        wish: asked.unwrap_or(config.takeover),
+        ready: here.readiness().ready,
+        founding,
+        problem: status.conditions.into_iter().find(|it| keeps_back(it, stage)),
+    }
+}
+
+/// Whether a pod's kernel answers; refusing a connection is an answer.
+async fn answers(address: Option<IpAddr>) -> bool {
+    let Some(address) = address else { return false };
+    match tokio::time::timeout(POD, TcpStream::connect((address, CLOSED))).await {
+        Ok(Err(error)) => error.kind() == std::io::ErrorKind::ConnectionRefused,
+        Ok(Ok(_)) => true,
+        Err(_) => false,
+    }
+}
+
+/// What has to be mended before the next node follows. Who waits has no other problem than obstacles.
+fn keeps_back(condition: &Condition, stage: Stage) -> bool {
+    let of_takeover = [Reason::TakeoverUnfinished, Reason::TakeoverClash, Reason::DataPath];
+    stage != Stage::Before
+        && (condition.health == Health::Broken
+            || condition.health != Health::Ok && of_takeover.contains(&condition.reason))
+}
+
+/// Follows a wish, or says why not.
+async fn follow(here: &dyn Asked, wish: Takeover) -> Result<NodeTakeover, String> {
+    let told = tell(here).await;
+    let config = here.settings();
+    let Some(stage) = told.stage else {
+        return Err(told.problem.map(|it| it.message).unwrap_or_default());
+    };
+    let situation = Situation {
+        variable: told.variable,
+        now: config.takeover,
+        next: kept(&config.state_dir).unwrap_or(config.takeover),
+        stage,
+        network: told.network.as_deref().unwrap_or_default(),
+        obstacles: &told.obstacles,
+    };
+    let step = judge(wish, &situation)?;
+    if step == Step::Nothing {
+        return Ok(told);
+    }
+    let dir = config.state_dir.clone();
+    let written = machine::blocking(move || wish::keep(&dir, wish)).await;
+    written
+        .map_err(|error| error.to_string())
+        .and_then(|written| written.map_err(|error| error.to_string()))
+        .map_err(|why| format!("STATE_DIR cannot be written: {why}"))?;
+    tracing::info!("`agent takeover` asks for TAKEOVER={}", wish::word(wish));
+    if step == Step::Restart {
+        here.start_anew(format!("it is to follow TAKEOVER={}", wish::word(wish)));
+    }
+    Ok(NodeTakeover { wish, ..told })
+}
+
+/// Answers [`TakeoverAsk`] from now on.
+pub(crate) fn serve(mesh: &MeshHandle, here: Weak<dyn Asked>) {
+    let desk = Arc::new(Desk { here, last: Mutex::new(None) });
+    let service: Arc<dyn Service> = Arc::new(Door(desk));
+    mesh.register(&[TakeoverAsk::KIND], &service);
+}
+
+/// Serves each question to its end, also if nobody waits any more. Where the kernel is slow, those that ask
+/// again would else take all threads for blocking work.
+struct Door(Arc<Desk>);
+
+struct Desk {
+    /// Weak: the mesh, which keeps this, is a part of it.
+    here: Weak<dyn Asked>,
+    /// Held while a question is served: two wishes at a time would not know of each other.
+    last: Mutex<Option<(Instant, Frame)>>,
+}
+
+impl Desk {
+    async fn answer(&self, ask: TakeoverAsk) -> Result<Frame, Failure> {
+        let failed = |code: u16| move |message: String| Failure { code, message };
+        let here = self.here.upgrade().ok_or_else(|| "the agent is ending".to_owned());
+        let here = here.map_err(failed(Failure::INTERNAL))?;
+        let busy = |_| failed(Failure::BUSY)("it is still answering others".to_owned());
+        let mut last = tokio::time::timeout(PATIENCE, self.last.lock()).await.map_err(busy)?;
+        let wish = match ask.wish {
+            None => {
+                if let Some((_, frame)) = last.as_ref().filter(|(at, _)| at.elapsed() < FRESH) {
+                    return Ok(frame.clone());
+                }
+                None
+            }
+            Some(TakeoverWish::On) => Some(Takeover::On),
+            Some(TakeoverWish::Undo) => Some(Takeover::Undo),
+            Some(TakeoverWish::Finish) => Some(Takeover::Finish),
+        };
+        let told = match wish {
+            None => tell(&*here).await,
+            Some(wish) => follow(&*here, wish).await.map_err(failed(Failure::BAD_REQUEST))?,
+        };
+        let json = serde_json::to_vec(&told).map_err(|error| error.to_string());
+        let frame = Frame::new(&TakeoverReply { json: json.map_err(failed(Failure::INTERNAL))? })?;
+        *last = Some((Instant::now(), frame.clone()));
+        Ok(frame)
+    }
+}
+
+impl Service for Door {
+    fn handle(&self, _: NodeId, frame: Frame) -> BoxFuture<'_, Result<Option<Frame>, Failure>> {
+        let desk = Arc::clone(&self.0);
+        Box::pin(async move {
+            let ask = frame.decode()?;
+            let served = machine::spawn(contained(async move { desk.answer(ask).await })).await;
+            let failed = |error: tokio::task::JoinError| Failure {
+                code: Failure::INTERNAL,
+                message: error.to_string(),
+            };
+            served.map_err(failed)?.map(Some)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn heard(answer: Option<Result<Frame, CallError>>) -> NodeTakeover {
+        read(Heard { name: "n2".into(), answer })
+    }
+
+    #[test]
+    fn a_node_that_says_nothing_usable_has_no_stage() {
+        let told = |json: &[u8]| {
+            heard(Some(
+                Frame::new(&TakeoverReply { json: json.to_vec() }).map_err(CallError::Frame),
+            ))
+        };
+        let over = told(br#"{"name": "other", "stage": "over", "news": 1}"#);
+        assert_eq!((over.name.as_str(), over.stage), ("n2", Some(Stage::Over)));
+        let refused = |code| Some(Err(CallError::Refused(Failure { code, message: "no".into() })));
+        for (bad, reason) in [
+            (told(b"{"), Reason::AgentSilent),
+            (heard(None), Reason::AgentSilent),
+            (heard(refused(Failure::BUSY)), Reason::AgentSilent),
+            (heard(refused(Failure::UNKNOWN_KIND)), Reason::OlderVersion),
+        ] {
+            assert_eq!(bad.stage, None);
+            assert_eq!(bad.problem.map(|it| it.reason), Some(reason));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_pod_that_refuses_a_connection_answers() {
+        assert!(answers(Some([127, 0, 0, 1].into())).await);
+        assert!(!answers(None).await);
+    }
+
+    #[test]
+    fn only_what_concerns_the_change_keeps_the_next_node_back() {
+        let found = |health, reason| Condition::new(health, reason, "", "");
+        let dead = found(Health::Degraded, Reason::PeerDead);
+        let unfinished = found(Health::Degraded, Reason::TakeoverUnfinished);
+        let broken = found(Health::Broken, Reason::KernelRefused);
+        assert!(!keeps_back(&dead, Stage::Over));
+        assert!(keeps_back(&unfinished, Stage::Over) && keeps_back(&broken, Stage::Over));
+        assert!(!keeps_back(&broken, Stage::Before));
+    }
+}

@@ -1,0 +1,163 @@
+//! What weft needs of Weave Net's agent: its local API, its ports, and an account of addresses.
+
+use std::collections::BTreeMap;
+use std::io::{BufRead, BufReader, Write};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::os::fd::AsRawFd;
+use std::thread::JoinHandle;
+
+use anyhow::{Result, ensure};
+use nix::sys::socket::{Shutdown, shutdown};
+use serde_json::{Value, json};
+
+use super::netns::Netns;
+use super::weave::{SHARE, first, peer};
+
+/// Where it answers.
+pub const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 6784);
+/// For its own messages.
+const PORT: u16 = 6783;
+/// For metrics.
+const METRICS: u16 = 6782;
+
+/// The agent of one node, as long as this lives.
+#[derive(Debug)]
+pub struct Weaver {
+    listener: TcpListener,
+    thread: Option<JoinHandle<Account>>,
+    /// Nobody else can have them.
+    _ports: (UdpSocket, [TcpListener; 2]),
+}
+
+/// Who has which address of this node: what its agent keeps on its disk.
+#[derive(Debug)]
+pub struct Account {
+    number: usize,
+    nodes: usize,
+    owned: BTreeMap<Ipv4Addr, String>,
+}
+
+impl Weaver {
+    pub(super) fn start(netns: &Netns, number: usize, nodes: usize) -> Result<Self> {
+        Account { number, nodes, owned: BTreeMap::new() }.serve(netns)
+    }
+
+    /// Ends it; it can start again.
+    pub fn stop(mut self) -> Option<Account> {
+        let _ = shutdown(self.listener.as_raw_fd(), Shutdown::Both);
+        self.thread.take()?.join().ok()
+    }
+}
+
+impl Account {
+    /// Starts the agent, if its network is free: like the real one, it refuses any route to a part of it
+    /// that is not by its bridge.
+    pub fn serve(mut self, netns: &Netns) -> Result<Weaver> {
+        let routes = netns.exec(&["ip", "-4", "route", "show", "root", super::weave::RANGE])?;
+        let other = routes.lines().find(|route| !route.contains("dev weave "));
+        ensure!(other.is_none(), "{} overlaps with {other:?}", super::weave::RANGE);
+        let any = |port| (Ipv4Addr::UNSPECIFIED, port);
+        let ports = || {
+            let tcp = [TcpListener::bind(any(PORT))?, TcpListener::bind(any(METRICS))?];
+            std::io::Result::Ok((UdpSocket::bind(any(PORT))?, tcp))
+        };
+        let ports = netns.run(ports)??;
+        let listener = netns.run(|| TcpListener::bind(ADDRESS))??;
+        let served = listener.try_clone()?;
+        let serve = move || {
+            while let Ok((stream, _)) = served.accept() {
+                // Whoever hangs up has no answer.
+                let _ = answer(stream, &mut self);
+            }
+            self
+        };
+        Ok(Weaver { listener, thread: Some(std::thread::spawn(serve)), _ports: ports })
+    }
+}
+
+impl Drop for Weaver {
+    fn drop(&mut self) {
+        let _ = shutdown(self.listener.as_raw_fd(), Shutdown::Both);
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
+fn answer(mut stream: TcpStream, account: &mut Account) -> std::io::Result<()> {
+    let mut lines = BufReader::new(stream.try_clone()?).lines();
+    let request = lines.next().transpose()?.unwrap_or_default();
+    while lines.next().transpose()?.is_some_and(|line| !line.is_empty()) {}
+    let mut words = request.split(' ');
+    let (method, path) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+    let (status, body) = match account.handle(method, path) {
+        Ok(body) if body.is_empty() => ("204 No Content", body),
+        Ok(body) => ("200 OK", body),
+        Err(why) => ("400 Bad Request", why),
+    };
+    stream.write_all(format!("HTTP/1.0 {status}\r\n\r\n{body}").as_bytes())
+}
+
+impl Account {
+    fn handle(&mut self, method: &str, path: &str) -> Result<String, String> {
+        let parts: Vec<&str> = path.trim_start_matches('/').split('/').collect();
+        let ip = |text: &str| text.parse::<Ipv4Addr>().map_err(|error| error.to_string());
+        match (method, parts.as_slice()) {
+            ("GET", ["report"]) => Ok(self.report().to_string()),
+            ("GET", ["ip"]) => Ok(self.listed().to_string()),
+            ("POST", ["ip", id]) => self.allocate(id).map(|address| format!("{address}/12")),
+            ("PUT", ["ip", id, address, _]) => {
+                let owner = self.owned.entry(ip(address)?).or_insert_with(|| (*id).to_owned());
+                if owner == id {
+                    Ok(String::new())
+                } else {
+                    Err(format!("already owned by {owner}"))
+                }
+            }
+            ("DELETE", ["ip", id, rest @ ..]) => {
+                let one = rest.first().map(|address| ip(address)).transpose()?;
+                let before = self.owned.len();
+                self.owned
+                    .retain(|address, owner| owner != id || one.is_some_and(|one| one != *address));
+                let none = || format!("Delete: no addresses for {id}");
+                (self.owned.len() < before).then(String::new).ok_or_else(none)
+            }
+            _ => Err(format!("no {method} {path} here")),
+        }
+    }
+
+    /// The lowest that is free.
+    fn allocate(&mut self, id: &str) -> Result<Ipv4Addr, String> {
+        let start = u32::from(first(self.number));
+        // The first of all is no host's.
+        let mut all =
+            (start..start + SHARE).skip(usize::from(self.number == 1)).map(Ipv4Addr::from);
+        let free = all.find(|address| !self.owned.contains_key(address)).ok_or("none is free")?;
+        self.owned.insert(free, id.to_owned());
+        Ok(free)
+    }
+
+    fn listed(&self) -> Value {
+        let mut by_owner = BTreeMap::<&str, Vec<String>>::new();
+        for (address, owner) in &self.owned {
+            by_owner.entry(owner).or_default().push(format!("{address}/12"));
+        }
+        let owned = by_owner.into_iter();
+        let owned = owned.map(|(id, addresses)| json!({"containerid": id, "addrs": addresses}));
+        json!({"owned": owned.collect::<Vec<_>>()})
+    }
+
+    fn report(&self) -> Value {
+        let share = |number| {
+            json!({
+                "Token": first(number), "Size": SHARE, "Peer": peer(number),
+                "Nickname": format!("n{number}"), "IsKnownPeer": true, "Version": 1
+            })
+        };
+        let entries: Vec<Value> = (1..=self.nodes).map(share).collect();
+        json!({
+            "Router": {"Name": peer(self.number), "Port": PORT, "Encryption": false},
+            "IPAM": {"Range": super::weave::RANGE, "Entries": entries}
+        })
+    }
+}

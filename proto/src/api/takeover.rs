@@ -1,0 +1,77 @@
+//! `/v1/takeover`: how far nodes are on the way from another network to this one.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::Condition;
+use crate::settings::Takeover;
+
+/// Whose the pods of a node are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Stage {
+    /// No other network has pods there, or anything else.
+    #[default]
+    None,
+    /// The other network's.
+    Before,
+    /// weft's. The bridge and the tunnels of the other network are still there.
+    Over,
+}
+
+/// A pod that the other network has made.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OldPod {
+    /// `namespace/name`, or its container.
+    pub name: String,
+    /// Its addresses.
+    pub addresses: Vec<IpAddr>,
+    /// Its node reaches it.
+    #[serde(default)]
+    pub answers: bool,
+}
+
+/// One node on its way.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct NodeTakeover {
+    /// Its name.
+    pub name: String,
+    /// `None`: nobody knows, for the reason in `problem`.
+    #[serde(default)]
+    pub stage: Option<Stage>,
+    /// The other network's plugin.
+    #[serde(default)]
+    pub network: Option<String>,
+    /// Its pods, whoever has them now.
+    #[serde(default)]
+    pub pods: Vec<OldPod>,
+    /// Why they cannot become weft's.
+    #[serde(default)]
+    pub obstacles: Vec<String>,
+    /// `TAKEOVER` there. With `wait`, commands decide.
+    #[serde(default)]
+    pub variable: Takeover,
+    /// What it is to do, by that or by a command.
+    #[serde(default)]
+    pub wish: Takeover,
+    /// It can start pods, or leaves that to the other network.
+    #[serde(default)]
+    pub ready: bool,
+    /// It waits for other nodes, which are to found the cluster with it.
+    #[serde(default)]
+    pub founding: bool,
+    /// What keeps it from going on.
+    #[serde(default)]
+    pub problem: Option<Condition>,
+}
+
+/// Body of `POST /v1/takeover`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TakeoverRequest {
+    /// Name of the node.
+    pub node: String,
+    /// `on`, `undo` or `finish`.
+    pub wish: Takeover,
+}

@@ -1,0 +1,267 @@
+//! Moving in where flannel is, as docs/moving-in.md says: the pods notice nothing.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use serde_json::{Value, json};
+use weft_lab::flannel::RANGE;
+use weft_lab::netns::Netns;
+use weft_proto::api::Health;
+use weft_tests::kubernetes::kubectl::{list, text};
+use weft_tests::kubernetes::pods::{self, HTTP, PodNetns, http};
+use weft_tests::kubernetes::report::Report;
+use weft_tests::kubernetes::weft::{self, AgentOf, Manifest};
+use weft_tests::kubernetes::{Family, KubeCluster, KubeNode, flannel};
+use weft_tests::stream::Steady;
+use weft_tests::{Result, wait_until};
+
+use crate::e2e::queries::Queries;
+use crate::e2e::workloads::{self, BULK, Service};
+use crate::e2e::{PATIENCE, disruptions, reach};
+
+/// How long all nodes may take to get another manifest, one after the other.
+const ROLLOUT: Duration = Duration::from_secs(600);
+/// Host port of the pod `ported`.
+const PORTED: u16 = 8089;
+/// Where a server outside of the cluster listens.
+const OUTSIDE: u16 = 9100;
+
+#[test]
+#[ignore = "needs Kubernetes: make e2e"]
+fn flannel_is_taken_over() -> Result {
+    let mut report = Report::new("weft takes over from flannel, three nodes");
+    if KubeCluster::chosen_families()? != [Family::V4] || !report.wants("flannel") {
+        println!("left out: flannel is taken over with IPv4 alone, and where it is asked for");
+        return Ok(());
+    }
+    let cluster = report.must("a cluster with flannel", || {
+        let cluster = KubeCluster::start(3, &[weft::image()?])?;
+        flannel::install(&cluster)?;
+        cluster.wait_ready(PATIENCE)?;
+        workloads::apply(&cluster)?;
+        ported(&cluster)?;
+        let pods = workloads::wait(&cluster)?;
+        let made_of = cluster.made_of()?;
+        Ok((cluster, format!("{} pods: {made_of}", pods.len() + 1)))
+    })?;
+    println!("try it: {}", cluster.kubectl().command_line());
+    let before = lives(&cluster)?;
+    let traffic = report.must("connections", || {
+        let traffic = Traffic::start(&cluster)?;
+        let count = traffic.flows.len();
+        Ok((traffic, format!("{count}, and queries over UDP")))
+    })?;
+    report.must("TAKEOVER=wait", || {
+        set(&cluster, "wait")?;
+        cluster.kubectl().wait("agents that say what would happen", PATIENCE, || {
+            cluster.nodes().iter().try_for_each(says_what_would_happen)?;
+            Ok(true)
+        })?;
+        let ports = bridged(&cluster)?;
+        ensure!(ports.iter().all(|count| *count > 0), "pods have left their bridge: {ports:?}");
+        Ok(((), format!("devices on the bridges: {ports:?}")))
+    })?;
+    report.must("TAKEOVER=on", || {
+        let took = set(&cluster, "on")?;
+        weft::wait_ready(&cluster, PATIENCE)?;
+        let counted = weft::wait_counted(&cluster, PATIENCE)?;
+        ensure!(bridged(&cluster)? == [0; 3], "left on the bridges: {:?}", bridged(&cluster)?);
+        for node in cluster.nodes() {
+            let status = AgentOf(node).status()?;
+            ensure!(status.health == Health::Ok, "{}: {:?}", node.name(), status.conditions);
+        }
+        same(&before, &cluster)?;
+        Ok(((), format!("{counted} pods are weft's after {:.0} s", took.as_secs_f64())))
+    })?;
+    report.step("reachability", || reach::all(&cluster));
+    report.step("a policy for a pod of flannel", || policy(&cluster));
+    report.step("new pods", || new_pods(&cluster));
+    report.must("TAKEOVER=finish", || {
+        set(&cluster, "finish")?;
+        wait_until("nothing of flannel is left", PATIENCE, || {
+            cluster.nodes().iter().try_for_each(nothing_left)?;
+            Ok(true)
+        })?;
+        weft::wait_ready(&cluster, PATIENCE)?;
+        same(&before, &cluster)?;
+        Ok(((), "devices, routes, rules and files are gone".to_owned()))
+    })?;
+    report.step("reachability without flannel", || reach::all(&cluster));
+    report.must("the connections", || Ok(((), traffic.stop()?)))?;
+    report.finish()
+}
+
+/// A pod with a host port that a test can listen behind.
+fn ported(cluster: &KubeCluster) -> Result {
+    let mut container = pods::idle();
+    container["ports"] = json!([{"containerPort": BULK, "hostPort": PORTED}]);
+    let more = json!({"type": "NodePort", "ports": [{"port": BULK, "targetPort": BULK}]});
+    let objects = [
+        pods::pod("ported", pods::spec(&container), Some("n2")),
+        pods::service("ported", "ported", &more),
+    ];
+    cluster.kubectl().apply(&objects)?;
+    pods::wait_running(cluster, "app=ported", 1, PATIENCE).map(drop)
+}
+
+/// Installs weft with this wish, and waits until each node has heard of it.
+fn set(cluster: &KubeCluster, wish: &str) -> Result<Duration> {
+    let kubectl = cluster.kubectl();
+    let manifest = Manifest::load(kubectl)?.env("IPALLOC_RANGE", RANGE)?;
+    manifest.env("TAKEOVER", wish)?.apply(kubectl)?;
+    kubectl.wait("the rollout", ROLLOUT, || disruptions::rolled_out(cluster))
+}
+
+fn says_what_would_happen(node: &KubeNode) -> Result {
+    let conditions = AgentOf(node).status()?.conditions;
+    let said = conditions.iter().any(|it| it.message.contains("pods while they run"));
+    ensure!(said, "{}: {conditions:?}", node.name());
+    Ok(())
+}
+
+/// How many devices are ports of each node's bridge.
+fn bridged(cluster: &KubeCluster) -> Result<Vec<usize>> {
+    let ports = |node: &KubeNode| node.exec(&["ip", "-o", "link", "show", "master", "cni0"]);
+    cluster.nodes().iter().map(|node| Ok(ports(node)?.lines().count())).collect()
+}
+
+/// By name: uid, addresses, and the containers with their restarts.
+fn lives(cluster: &KubeCluster) -> Result<BTreeMap<String, String>> {
+    let pods = cluster.kubectl().items(&["pods", "-n", "default"])?;
+    let life = |pod: &Value| {
+        let containers = list(pod, "/status/containerStatuses").iter();
+        let containers =
+            containers.map(|it| format!("{} {}", it["containerID"], it["restartCount"]));
+        let (uid, containers) = (text(pod, "/metadata/uid"), containers.collect::<Vec<_>>());
+        Ok::<_, anyhow::Error>(format!("{uid} {:?} {containers:?}", pods::addresses(pod)?))
+    };
+    pods.iter().map(|pod| Ok((text(pod, "/metadata/name").to_owned(), life(pod)?))).collect()
+}
+
+fn same(before: &BTreeMap<String, String>, cluster: &KubeCluster) -> Result {
+    let now = lives(cluster)?;
+    for (name, life) in before {
+        ensure!(now.get(name) == Some(life), "{name} was {life}, and is {:?}", now.get(name));
+    }
+    Ok(())
+}
+
+/// Connections and queries that last from flannel's last minutes to weft's first.
+struct Traffic {
+    flows: Vec<(&'static str, Steady)>,
+    queries: Queries,
+    // Names of the namespaces in use.
+    _pods: Vec<PodNetns>,
+}
+
+impl Traffic {
+    fn start(cluster: &KubeCluster) -> Result<Self> {
+        let mut pods = workloads::attach(cluster)?;
+        let ported = pods::running(cluster.kubectl(), "app=ported")?;
+        pods.push(PodNetns::attach(cluster, ported.first().context("no pod `ported`")?)?);
+        let on = |node: &str, app: &str| {
+            let found = pods.iter().find(|it| it.pod.node == node && it.pod.name.starts_with(app));
+            found.with_context(|| format!("no pod {app} on {node}"))
+        };
+        let (to, near, far) = (on("n2", "ported")?, on("n2", "web-")?, on("n1", "web-")?);
+        let at = to.pod.at(Family::V4, BULK)?;
+        let service = Service::of(cluster, "ported")?;
+        let node =
+            |number: usize, port| SocketAddr::new(cluster.node(number).address(Family::V4), port);
+        let outside = cluster.outside();
+        let cluster_ip = service.at(Family::V4, BULK)?;
+        let ways: [(&str, &Netns, SocketAddr); 8] = [
+            ("on one node", near, at),
+            ("from another node", far, at),
+            ("by cluster IP, on one node", near, cluster_ip),
+            ("by cluster IP, from another node", far, cluster_ip),
+            ("by the port of its node", outside, node(2, service.node_port()?)),
+            ("by the port of another node", outside, node(3, service.node_port()?)),
+            ("by its host port", outside, node(2, PORTED)),
+            ("from its own node", cluster.node(2).netns(), at),
+        ];
+        let mut flows = Vec::new();
+        for (what, from, via) in ways {
+            let flow = Steady::start_via(from, to, at, via);
+            flows.push((what, flow.with_context(|| what.to_owned())?));
+        }
+        let server = SocketAddr::new(Family::V4.control_plane(), OUTSIDE);
+        flows.push(("to the outside", Steady::start_in(far, outside, server)?));
+        let dns = Service::of(cluster, "web")?.at(Family::V4, 53)?;
+        let queries = Queries::start(far, dns);
+        Ok(Self { flows, queries, _pods: pods })
+    }
+
+    fn stop(self) -> Result<String> {
+        let (count, mut broken, mut echoed) = (self.flows.len(), Vec::new(), 0);
+        for (what, flow) in self.flows {
+            match flow.stop() {
+                Ok(words) => echoed += words,
+                Err(error) => broken.push(format!("{what}: {error:#}")),
+            }
+        }
+        ensure!(broken.is_empty(), "{}", broken.join("; "));
+        Ok(format!("none of {count} broke, {echoed} words; {}", self.queries.stop()?))
+    }
+}
+
+/// Only `peer` may reach `single`, which flannel has made.
+fn policy(cluster: &KubeCluster) -> Result<String> {
+    let select = |app: &str| json!({"matchLabels": {"app": app}});
+    cluster.kubectl().apply(&[json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+        "metadata": {"name": "single", "namespace": "default"},
+        "spec": {
+            "podSelector": select("single"),
+            "ingress": [{"from": [{"podSelector": select("peer")}]}],
+        },
+    })])?;
+    let pods = workloads::attach(cluster)?;
+    let to = pods.iter().find(|it| it.pod.name.starts_with("single-")).context("no `single`")?;
+    let at = to.pod.at(Family::V4, HTTP)?;
+    let mut refused = 0;
+    let holds = wait_until("the policy holds", PATIENCE, || {
+        refused = 0;
+        for from in pods.iter().filter(|it| it.pod.name != to.pod.name) {
+            let (allowed, answer) =
+                (from.pod.name.starts_with("peer-"), http(from, at, "/hostname"));
+            ensure!(answer.is_ok() == allowed, "{}: {answer:?}", from.pod.name);
+            refused += usize::from(!allowed);
+        }
+        Ok(true)
+    });
+    cluster.kubectl().delete(&["networkpolicy", "single"])?;
+    Ok(format!("after {:.1} s {refused} pods are refused, the others not", holds?.as_secs_f64()))
+}
+
+/// They reach the old ones, and are reached by them.
+fn new_pods(cluster: &KubeCluster) -> Result<String> {
+    let set = pods::workload("DaemonSet", "new", None, &pods::spec(&pods::server()));
+    cluster.kubectl().apply(&[set])?;
+    let new = pods::wait_running(cluster, "app=new", cluster.nodes().len(), PATIENCE)?;
+    let mut count = 0;
+    for (old, new) in
+        workloads::attach(cluster)?.iter().flat_map(|a| new.iter().map(move |b| (a, b)))
+    {
+        let inside = PodNetns::attach(cluster, new)?;
+        http(old, new.at(Family::V4, HTTP)?, "/hostname")?;
+        http(&inside, old.pod.at(Family::V4, HTTP)?, "/hostname")?;
+        count += 2;
+    }
+    cluster.kubectl().delete(&["daemonset", "new"])?;
+    pods::wait_gone(cluster, "app=new", PATIENCE)?;
+    Ok(format!("{count} requests answered"))
+}
+
+/// But for the empty chains that the plugin `portmap` shares among networks.
+fn nothing_left(node: &KubeNode) -> Result {
+    let look = "ip -brief link; ls /etc/cni/net.d; ip route; iptables-save";
+    let said = node.exec(&["sh", "-c", look])?;
+    let words = ["cni0", "flannel", "FLANNEL", "CNI-DN-"];
+    let left: Vec<&str> =
+        said.lines().filter(|line| words.iter().any(|word| line.contains(word))).collect();
+    ensure!(left.is_empty(), "{}: {left:#?}", node.name());
+    Ok(())
+}
