@@ -299,7 +299,6 @@ spec:
               mountPath: /etc/cni/net.d
             - name: cni-cache
               mountPath: /var/lib/cni
-              readOnly: true
             - name: sysctl-net
               mountPath: /host/proc/sys/net
       volumes:
@@ -323,7 +322,7 @@ spec:
           hostPath:
             path: /etc/cni/net.d
             type: DirectoryOrCreate
-        # Who has which interface, as the runtime notes it: read where TAKEOVER is set.
+        # Who has which interface, as runtime and plugins note it: used only where TAKEOVER is set.
         - name: cni-cache
           hostPath:
             path: /var/lib/cni

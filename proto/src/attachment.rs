@@ -34,7 +34,7 @@ pub const CUT: char = '…';
 pub struct Origin {
     /// The host end, as that network called it.
     pub host_ifname: String,
-    /// The bridge that it was a port of.
+    /// The bridge that it was a port of; empty if it was routed.
     pub bridge: String,
     /// MAC of the pod's end: not the one that [`pod_mac`](crate::names::pod_mac) would give.
     pub mac: [u8; 6],

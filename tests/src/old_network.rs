@@ -26,7 +26,7 @@ pub struct Old {
 pub struct OldPod {
     /// Names.
     pub plan: PodPlan,
-    /// Its address.
+    /// Its address; where pods have two, of each family in turn.
     pub address: IpAddr,
 }
 
@@ -40,8 +40,9 @@ impl OldPod {
     pub fn inside(&self) -> Result<String> {
         let netns = self.netns();
         let link = netns.exec(&["ip", "-o", "link", "show", "dev", "eth0"])?;
-        let addresses = netns.exec(&["ip", "-4", "-o", "addr", "show", "dev", "eth0"])?;
-        Ok(link + &addresses + &netns.exec(&["ip", "route"])?)
+        let addresses = netns.exec(&["ip", "-o", "addr", "show", "scope", "global"])?;
+        let routes = netns.exec(&["ip", "route"])? + &netns.exec(&["ip", "-6", "route"])?;
+        Ok(link + &addresses + &routes)
     }
 }
 

@@ -189,10 +189,6 @@ async fn serve(mut config: Config) -> Result<End> {
     };
 
     let before = takeover::record(&config);
-    if let Some(before) = &before {
-        // Pods that have it as their gateway go on asking for it.
-        config.expose_ip.get_or_insert(before.gateway);
-    }
     let dataplane = Dataplane::start(dataplane_config(&config, me, &boot, before.as_ref()))?;
     let mut underlay = dataplane.underlay();
     if underlay.is_empty() {
@@ -456,8 +452,8 @@ pub(crate) async fn open_leases(
     if remove::was_asked(&config.state_dir) {
         ipam.wait_to_stay();
     }
-    if let Some(own) = config.expose_ip {
-        ipam.keep_for_node(own.addr());
+    for own in own_address::wanted(config, takeover::record(config).as_ref()) {
+        ipam.keep_for_node(own);
     }
     Ok((ipam, found))
 }

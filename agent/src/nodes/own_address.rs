@@ -14,7 +14,10 @@ use weft_proto::wire::v1;
 
 use crate::api::backend::Backend;
 use crate::daemon::App;
+use crate::takeover::Record;
+use ipnet::IpNet;
 use weft_cluster::leases::{BackendError, ClaimFailed, Gate, LeaseFacts, catch_up};
+use weft_config::Config;
 use weft_mesh::net::PeerNet;
 
 /// How long one try may take.
@@ -78,6 +81,17 @@ fn remedy(error: &BackendError, chosen: bool) -> &'static str {
     }
 }
 
+/// The addresses that this node is to have, at most one of each family: `EXPOSE_IP`, or what it had in
+/// the network `before`.
+pub(crate) fn wanted(config: &Config, before: Option<&Record>) -> Vec<IpAddr> {
+    let had = before.map(Record::gateways).unwrap_or_default();
+    let all = || config.expose_ip.iter().chain(&had).map(IpNet::addr);
+    Family::ALL
+        .into_iter()
+        .filter_map(|family| all().find(|ip| Family::of(*ip) == family))
+        .collect()
+}
+
 impl App {
     /// Waits until other nodes have said what they know of this one, or none does.
     pub(crate) async fn wait_admitted(&self) {
@@ -108,8 +122,9 @@ impl App {
                 },
             }
         }
-        if let Some(wanted) = self.config.expose_ip.filter(|net| Family::of_net(net) == family) {
-            return self.take(&key, wanted.addr(), &facts, ONE_TRY).await;
+        let wanted = wanted(&self.config, self.before.as_ref());
+        if let Some(wanted) = wanted.into_iter().find(|ip| Family::of(*ip) == family) {
+            return self.take(&key, wanted, &facts, ONE_TRY).await;
         }
         let (address, existing) = self.ipam.allocate(&key, family, None, &facts, ONE_TRY).await?;
         if !existing {

@@ -3,14 +3,13 @@
 
 use std::fs;
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use ipnet::IpNet;
 use serde_json::Value;
 use weft_proto::api::PortMapping;
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::cni::port_mappings;
-use weft_proto::names::parse_mac;
 
 /// Larger files are none of libcni's.
 const MOST_BYTES: u64 = 1 << 20;
@@ -19,13 +18,16 @@ const MOST_BYTES: u64 = 1 << 20;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Attached {
     pub(crate) key: AttachmentKey,
+    /// Name of its network, and the file that says all this.
+    pub(crate) network: String,
+    pub(crate) file: PathBuf,
     /// `namespace/name` and uid.
     pub(crate) pod: Option<String>,
     pub(crate) uid: Option<String>,
     pub(crate) addresses: Vec<IpAddr>,
-    /// The other end, on the node. Empty if the plugin has not told it: then the next is not known, either.
+    /// The other end, on the node. Empty if the plugin has not told it.
     pub(crate) host_ifname: String,
-    /// Of the pod's end.
+    /// Of the pod's end, once the kernel was asked.
     pub(crate) mac: [u8; 6],
     pub(crate) port_mappings: Vec<PortMapping>,
 }
@@ -37,13 +39,13 @@ pub(crate) fn read(dir: &Path) -> std::io::Result<Vec<Attached>> {
         let small = entry.metadata().is_ok_and(|file| file.is_file() && file.len() <= MOST_BYTES);
         // One that goes at this moment is of a pod that does.
         let text = if small { fs::read(entry.path()).unwrap_or_default() } else { Vec::new() };
-        found.extend(parse(&text));
+        found.extend(parse(&text).map(|pod| Attached { file: entry.path(), ..pod }));
     }
     found.sort_by(|a, b| a.key.cmp(&b.key));
     Ok(found)
 }
 
-/// One file. Nothing if it is of another kind, or of an interface without an end on the node, as `lo`.
+/// One file. Nothing if it is of another kind.
 pub(crate) fn parse(text: &[u8]) -> Option<Attached> {
     let file: Value = serde_json::from_slice(text).ok()?;
     let string = |value: &Value| value.as_str().filter(|text| !text.is_empty()).map(str::to_owned);
@@ -61,17 +63,11 @@ pub(crate) fn parse(text: &[u8]) -> Option<Attached> {
     };
     let result = &file["result"];
     let interfaces = list(&result["interfaces"]);
-    let (host_ifname, mac) = if interfaces.is_empty() {
-        (String::new(), [0; 6])
-    } else {
-        let is_inside = |link: &&Value| {
-            link["name"] == key.ifname.as_str() && string(&link["sandbox"]).is_some()
-        };
-        let inside = interfaces.iter().find(is_inside)?;
-        // The bridge is listed as well, before the pod's two ends.
-        let mut outside = interfaces.iter().filter(|link| string(&link["sandbox"]).is_none()).rev();
-        (string(&outside.next()?["name"])?, parse_mac(inside["mac"].as_str()?)?)
-    };
+    // The node's end comes right before the pod's: before it may be a bridge, after it the device of
+    // the plugin `bandwidth`. Older plugins of Calico name no end of the pod's.
+    let inside = interfaces.iter().position(|link| string(&link["sandbox"]).is_some());
+    let outside = inside.map_or(Some(0), |at| at.checked_sub(1)).and_then(|at| interfaces.get(at));
+    let host_ifname = outside.and_then(|link| string(&link["name"])).unwrap_or_default();
     let addresses = list(&result["ips"]);
     let addresses = addresses.iter().filter_map(|ip| ip["address"].as_str()?.parse::<IpNet>().ok());
     let mappings = port_mappings(&list(&file["capabilityArgs"]["portMappings"]));
@@ -81,7 +77,9 @@ pub(crate) fn parse(text: &[u8]) -> Option<Attached> {
         uid: arg("K8S_POD_UID"),
         addresses: addresses.map(|net| net.addr()).collect(),
         host_ifname,
-        mac,
+        mac: [0; 6],
+        network: string(&file["networkName"]).unwrap_or_default(),
+        file: PathBuf::new(),
         port_mappings: mappings.ok()?,
         key,
     })
@@ -138,28 +136,33 @@ mod tests {
         let found = parse(flannel().to_string().as_bytes()).unwrap();
         assert_eq!(found.key.to_string(), "0123abcd/eth0");
         assert_eq!((found.pod.as_deref(), found.uid.as_deref()), (Some("shop/db-0"), Some("u-1")));
-        assert_eq!((found.host_ifname.as_str(), found.mac[5]), ("veth1a2b3c4d", 3));
+        assert_eq!((found.host_ifname.as_str(), found.network.as_str()), ("veth1a2b3c4d", "cbr0"));
         assert_eq!(found.addresses, ["10.244.1.10".parse::<IpAddr>().unwrap()]);
         let ports: Vec<u16> = found.port_mappings.iter().map(|it| it.host_port).collect();
         assert_eq!(ports, [8080]);
     }
 
     #[test]
-    fn what_has_no_end_on_the_node_is_left_out() {
-        let with = |path: &str, value: Value| {
+    fn the_end_on_the_node_is_found_among_other_devices() {
+        let end = |interfaces: Value| {
             let mut file = flannel();
-            *file.pointer_mut(path).unwrap() = value;
-            parse(file.to_string().as_bytes())
+            file["result"]["interfaces"] = interfaces;
+            parse(file.to_string().as_bytes()).unwrap().host_ifname
         };
-        assert!(with("/ifName", json!("eth0")).is_some());
-        assert_eq!(with("/kind", json!("cniCacheV2")), None);
-        assert_eq!(with("/ifName", json!("lo")), None);
-        assert_eq!(with("/result/interfaces", json!([{"name": "eth0", "sandbox": "x"}])), None);
-        assert_eq!(with("/result/interfaces/2/mac", json!("5a")), None);
+        let inside = json!({"name": "eth0", "sandbox": "/var/run/netns/cni-1"});
+        let limited = json!([{"name": "cni0"}, {"name": "veth1"}, inside, {"name": "bwp0123"}]);
+        assert_eq!(end(limited), "veth1");
+        assert_eq!(end(json!([{"name": "cali1"}, inside])), "cali1");
+        assert_eq!(end(json!([{"name": "cali1"}, {"name": "bwp0123"}])), "cali1");
+        assert_eq!(end(json!([inside])), "", "as for `lo`");
+        assert_eq!(end(Value::Null), "", "as of Weave Net");
+    }
+
+    #[test]
+    fn files_of_another_kind_are_left_out() {
+        let mut file = flannel();
+        file["kind"] = json!("cniCacheV2");
+        assert_eq!(parse(file.to_string().as_bytes()), None);
         assert_eq!(parse(b"{"), None);
-        // As of Weave Net.
-        let addresses_only =
-            with("/result", json!({"ips": [{"address": "10.32.0.5/12"}]})).unwrap();
-        assert_eq!((addresses_only.host_ifname.as_str(), addresses_only.addresses.len()), ("", 1));
     }
 }

@@ -10,7 +10,7 @@ pub(super) fn half_way(record: &Record) -> Condition {
         Health::Ok,
         Reason::OldNetwork,
         format!(
-            "this node has taken over the pods of {}, whose bridge and tunnels are still there",
+            "this node has taken over the pods of {}, whose devices and rules are still there",
             record.plugin
         ),
         "when all nodes have changed over, and its DaemonSet is deleted: `agent takeover --finish --all`"

@@ -7,6 +7,8 @@
 
 mod cache;
 mod conditions;
+mod flannel;
+mod host_local;
 mod networks;
 mod report;
 pub(crate) mod steering;
@@ -17,13 +19,14 @@ mod weave;
 pub(crate) mod wish;
 
 use std::fs;
+use std::net::IpAddr;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use ipnet::{IpNet, Ipv4Net};
+use ipnet::IpNet;
 pub(crate) use report::report;
 use serde::{Deserialize, Serialize};
 use weft_proto::api::{Condition, Reason};
@@ -35,16 +38,17 @@ use crate::daemon::range::check_beside;
 use crate::pods::cni;
 use conditions::{blocked, blocks_missing, clash, half_way, waiting};
 use networks::Kind;
-use survey::{Network, Plan};
+use survey::{Network, PAUSE_INSTEAD, Plan};
 use weft_cluster::leases::{BackendError, LeaseFacts, http_key};
 use weft_config::Config;
-use weft_dataplane::takeover::{Bridge, Predecessor, end_host_ports};
+use weft_dataplane::takeover::{Layout, Predecessor, end_host_ports, missing_kernel_option};
+use weft_dataplane::wireguard;
 use weft_host::files;
 
 /// In `STATE_DIR`: what was there before weft, as long as something of it is left.
 const RECORD: &str = "takeover.json";
-const UNSUPPORTED: &str = "weft can only take over pods of flannel and Weave Net, wired in the usual \
-     way: docs/install.md, \"Replace another network\"";
+const UNSUPPORTED: &str = "weft can only take over pods of flannel, Canal and Weave Net, wired in \
+     the usual way: docs/install.md, \"Replace another network\"";
 /// Between two tries to get this node's part of the pod network.
 const AGAIN: Duration = Duration::from_secs(1);
 /// How long the voters may take.
@@ -57,9 +61,16 @@ pub(crate) struct Record {
     plugin: String,
     /// Name of its configuration file.
     file: String,
+    /// Its name in there.
+    #[serde(default)]
+    name: String,
+    /// Empty if its pods are routed.
     bridge: String,
-    /// The bridge's address, with the length of this node's part of the pod network.
-    pub(crate) gateway: IpNet,
+    /// The node's address among its pods, with the length of their subnet.
+    gateway: IpNet,
+    /// The same for IPv6, where pods have both families.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    gateway6: Option<IpNet>,
     /// This node's part of the pod network, if that length does not say it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     parts: Vec<IpNet>,
@@ -80,7 +91,12 @@ impl Record {
 
     /// What the data plane must not take for a mistake.
     pub(crate) fn predecessor(&self) -> Predecessor {
-        self.kind().predecessor(&self.bridge, Some(self.gateway))
+        self.kind().predecessor(&self.bridge, &self.gateways())
+    }
+
+    /// The node's addresses among its pods: those that have one as their gateway go on asking for it.
+    pub(crate) fn gateways(&self) -> Vec<IpNet> {
+        [self.gateway].into_iter().chain(self.gateway6).collect()
     }
 
     /// Its agents may have this port until they are removed.
@@ -131,13 +147,14 @@ pub(crate) fn begin(config: &Config) -> Result<Option<Record>> {
     if config.takeover != Takeover::On {
         return Err(Blocked(waiting(&network, &plan)).into());
     }
-    let Some(gateway) = plan.gateway else { return Ok(None) };
+    let Some(gateway) = plan.gateways.first().copied() else { return Ok(None) };
     if let Err(error) = kind.reserve(&plan) {
         return Err(blocked(&network, &[format!("{error:#}")]));
     }
-    let (bridge, parts) = (name.to_owned(), plan.parts);
-    let Network { file, plugin, .. } = network;
-    let record = Record { plugin, file, bridge, gateway, parts, undo: false, untold: false };
+    let (bridge, gateway6, parts) = (name.to_owned(), plan.gateways.get(1).copied(), plan.parts);
+    let Network { file, name, plugin, .. } = network;
+    let record =
+        Record { plugin, file, name, bridge, gateway, gateway6, parts, undo: false, untold: false };
     record.write(config)?;
     tracing::info!(
         pods = plan.pods.len(),
@@ -164,35 +181,39 @@ fn network(config: &Config) -> Option<Network> {
 /// What would happen, and all that is in the way.
 fn examine(config: &Config, kind: Kind, name: &str) -> Result<Plan> {
     let mut plan = look(config, kind, name, &kind.on_node(name)?)?;
-    kind.judge(config, &mut plan);
+    kind.judge(config, &mut plan)?;
+    if let Some(option) = missing_kernel_option(plan.gateways.iter().any(|it| it.addr().is_ipv6()))
+    {
+        plan.obstacles.push(format!("this kernel has no {option}: {PAUSE_INSTEAD}"));
+    }
+    if config.encryption == EncryptionMode::Require && !wireguard::is_available() {
+        plan.obstacles.push(
+            "ENCRYPTION is require, and this kernel has no WireGuard: `modprobe wireguard`"
+                .to_owned(),
+        );
+    }
     if plan.obstacles.is_empty() {
-        let beside = check_beside(config, Some(&kind.predecessor(name, plan.gateway)));
+        let beside = check_beside(config, Some(&kind.predecessor(name, &plan.gateways)));
         plan.obstacles.extend(beside.err().map(|why| format!("{why:#}")));
     }
     Ok(plan)
 }
 
-fn look(config: &Config, kind: Kind, name: &str, bridge: &Bridge) -> Result<Plan> {
+fn look(config: &Config, kind: Kind, name: &str, layout: &Layout) -> Result<Plan> {
     let mut cache = cache::read(&config.cni_cache_dir).unwrap_or_default();
-    kind.complete(&mut cache, bridge)?;
-    let mut plan = survey::plan(name, bridge, &cache, &config.ranges);
-    if config.encryption != EncryptionMode::Off {
-        plan.obstacles.push(
-            "ENCRYPTION is on, and nodes that have not changed over cannot do it: turn it on when \
-             all have"
-                .to_owned(),
-        );
-    }
-    Ok(plan)
+    kind.complete(&mut cache, layout)?;
+    Ok(survey::plan(name, layout, &cache, &config.ranges))
 }
 
 /// Takes over all pods, before this life touches anything else.
 pub(crate) async fn before_all(app: &Arc<App>) -> Result<()> {
     let Some(record) = app.before.clone() else { return Ok(()) };
-    if record.kind() == Kind::Flannel {
-        // For pods that are taken over, these two are no hosts; the first is also that of a tunnel.
-        let subnet = record.gateway.trunc();
-        let ends = [subnet.network(), subnet.broadcast()];
+    // For pods that are taken over, the ends of their subnet are no hosts; the first is also that of a
+    // tunnel. The last one of IPv6 is in no block of this node.
+    let subnets = record.predecessor().subnets;
+    let last = subnets.iter().map(IpNet::broadcast).filter(IpAddr::is_ipv4);
+    let ends: Vec<IpAddr> = subnets.iter().map(IpNet::network).chain(last).collect();
+    if !ends.is_empty() {
         app.ipam.adopt(&http_key(&record.plugin), &ends, &LeaseFacts::default())?;
     }
     let here = Arc::clone(app);
@@ -220,16 +241,16 @@ fn spare(app: &App, record: &Record) {
     }
 }
 
-/// Takes over all pods that are still on the bridge: first their leases, which say that their addresses
+/// Takes over all pods that the other network still has: first their leases, which say that their addresses
 /// are in use, then their devices. True if there were any.
 pub(crate) fn adopt(app: &App, record: &Record) -> Result<bool> {
     let before = record.predecessor();
-    let Some(bridge) = before.find()? else { return Ok(false) };
-    if bridge.ports.is_empty() {
+    let layout = Layout { gateways: record.gateways(), ..before.find()? };
+    if layout.devices.is_empty() {
         app.condition(Reason::TakeoverClash, None);
         return Ok(false);
     }
-    let plan = look(&app.config, record.kind(), &record.bridge, &bridge)?;
+    let plan = look(&app.config, record.kind(), &record.bridge, &layout)?;
     let (mut taken, mut clashing) = (Vec::new(), Vec::new());
     for pod in plan.pods {
         let key = &pod.alias.key;
@@ -262,22 +283,21 @@ pub(crate) fn adopt(app: &App, record: &Record) -> Result<bool> {
 async fn claim(app: &App, record: &Record) {
     loop {
         let ledger = app.consensus.ledger();
-        let owned = |block: &Ipv4Net| {
+        let owned = |block: &IpNet| {
             let first = block.hosts().next().unwrap_or(block.addr());
-            ledger.owner_of(first.into()).is_some_and(|found| found.owner == app.me)
+            ledger.owner_of(first).is_some_and(|found| found.owner == app.me)
         };
-        let range = ledger.ranges().iter().find(|range| range.contains(&record.gateway.addr()));
         let blocks = record.parts().into_iter().flat_map(|part| {
-            let IpNet::V4(part) = part else { return Vec::new() };
+            let range = ledger.ranges().iter().find(|range| range.contains(&part));
             let length = range.map_or(0, weft_ipam::block_len).max(part.prefix_len());
-            part.subnets(length).into_iter().flatten().collect()
+            part.subnets(length).into_iter().flatten()
         });
-        let missing: Vec<Ipv4Net> = blocks.filter(|block| !owned(block)).collect();
+        let missing: Vec<IpNet> = blocks.filter(|block| !owned(block)).collect();
         if ledger.member(app.me).is_some() {
             let mut refused = None;
             for block in &missing {
                 let Some(address) = block.hosts().nth(1) else { continue };
-                match app.claim_block(address.into(), PATIENCE).await {
+                match app.claim_block(address, PATIENCE).await {
                     Ok(true) => {}
                     Ok(false) => refused = Some(format!("{block} belongs to another node")),
                     Err(error) => refused = Some(error.to_string()),

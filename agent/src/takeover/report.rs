@@ -26,6 +26,7 @@ pub(super) fn find(config: &Config) -> Result<Found> {
     let stage = if record.is_some() { Stage::Over } else { Stage::Before };
     let taken = |record: Record| Network {
         file: record.file,
+        name: record.name,
         plugin: record.plugin,
         bridge: Some(record.bridge),
     };

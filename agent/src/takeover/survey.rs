@@ -2,8 +2,9 @@
 
 use ipnet::IpNet;
 use serde_json::Value;
-use weft_dataplane::takeover::Bridge;
+use weft_dataplane::takeover::Layout;
 use weft_ipam::block_len;
+use weft_proto::Family;
 use weft_proto::api::PortMapping;
 use weft_proto::attachment::{Alias, Origin};
 use weft_proto::ledger::list;
@@ -14,21 +15,25 @@ use super::networks::Kind;
 
 /// Names in a message; the rest is a number.
 const NAMED: usize = 5;
+/// What is left to do where weft cannot take over.
+pub(super) const PAUSE_INSTEAD: &str = "replace that network with all its pods instead";
 
 /// What another network's configuration says of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Network {
     /// Name of the file.
     pub(crate) file: String,
+    /// Name of the network.
+    pub(crate) name: String,
     /// Its first plugin.
     pub(crate) plugin: String,
-    /// The bridge of its pods, if it has one.
+    /// The bridge of its pods, empty if they have none; nothing if weft cannot take it over.
     pub(crate) bridge: Option<String>,
 }
 
 /// Plugins of networks for whole clusters, whose pods nobody but they can have. A machine may have
 /// others, as for podman, which are in nobody's way.
-const OTHERS: [&str; 5] = ["antrea", "calico", "cilium-cni", "kube-router", "ptp"];
+const OTHERS: [&str; 4] = ["antrea", "cilium-cni", "kube-router", "ptp"];
 
 impl Network {
     /// What weft needs to know to take it over, if it can.
@@ -44,15 +49,16 @@ pub(crate) fn network(files: impl IntoIterator<Item = (String, Vec<u8>)>) -> Opt
         let conf: Value = serde_json::from_slice(&text).ok()?;
         let first = conf.pointer("/plugins/0").unwrap_or(&conf).clone();
         let plugin = first["type"].as_str()?.to_owned();
+        let name = conf["name"].as_str().unwrap_or_default().to_owned();
         // It passes on to the next.
-        (!plugin.starts_with("multus")).then_some((file, plugin, first))
+        (!plugin.starts_with("multus")).then_some((file, name, plugin, first))
     });
-    let (file, plugin, first) = parsed.into_iter().next()?;
+    let (file, name, plugin, first) = parsed.into_iter().next()?;
     let bridge = match Kind::of(&plugin) {
         Some(kind) => kind.bridge(&first),
         None => OTHERS.contains(&plugin.as_str()).then_some(None)?,
     };
-    Some(Network { file, plugin, bridge })
+    Some(Network { file, name, plugin, bridge })
 }
 
 /// A pod as weft is to know it, with its host ports.
@@ -65,53 +71,59 @@ pub(crate) struct Pod {
 /// What would happen.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Plan {
-    /// The bridge's own address: pods have it as their gateway. Its network is this node's part of the
-    /// pod network.
-    pub(crate) gateway: Option<IpNet>,
+    /// The node's own address among its pods, with the length of their subnet; one for each family, IPv4
+    /// first.
+    pub(crate) gateways: Vec<IpNet>,
     pub(crate) pods: Vec<Pod>,
-    /// This node's part, if the gateway's length does not say it.
+    /// What this node is to have of the pod network.
     pub(crate) parts: Vec<IpNet>,
     /// What stands in the way, with what helps.
     pub(crate) obstacles: Vec<String>,
 }
 
-/// Looks at a bridge, and at what the runtime remembers of its pods.
-pub(crate) fn plan(name: &str, bridge: &Bridge, cache: &[Attached], ranges: &[IpNet]) -> Plan {
-    let mut out = Plan::default();
-    let (v6, v4): (Vec<IpNet>, Vec<IpNet>) =
-        bridge.addresses.iter().partition(|net| net.addr().is_ipv6());
-    if !v6.is_empty() {
-        out.obstacles.push(
-            "its pods have IPv6 addresses, which weft cannot take over yet: replace that network \
-             with all its pods instead"
-                .to_owned(),
-        );
-    }
-    out.gateway = v4.first().copied();
-    let Some(gateway) = out.gateway else {
-        out.obstacles.push(format!(
-            "this node has no pod of that network yet, and no address on {name}, so nobody knows its part \
-             of the pod network: start a pod here first"
-        ));
-        return out;
-    };
-    match ranges.iter().find(|range| range.contains(&gateway.trunc())) {
-        None => out.obstacles.push(format!(
-            "IPALLOC_RANGE is {}, and the pods here are in {}: set it to that network's range",
+/// Why the subnets of these gateways do not fit into weft's ranges.
+fn misfits(gateways: &[IpNet], ranges: &[IpNet]) -> Vec<String> {
+    let misfit = |gateway: &IpNet| match ranges.iter().find(|it| it.contains(&gateway.trunc())) {
+        None => Some(format!(
+            "IPALLOC_RANGE is {}, and the pods here are in {}: set it to that network's ranges",
             list(ranges),
             gateway.trunc()
         )),
-        Some(range) if block_len(range) < gateway.prefix_len() => out.obstacles.push(format!(
-            "in {range}, weft gives each node at least a /{}, and this node has a /{}: replace that \
-             network with all its pods instead",
+        Some(range) if block_len(range) < gateway.prefix_len() => Some(format!(
+            "in {range}, weft gives each node at least a /{}, and this node has a /{}: {PAUSE_INSTEAD}",
             block_len(range),
             gateway.prefix_len()
         )),
-        Some(_) => {}
+        Some(_) => None,
+    };
+    let has = |family| gateways.iter().any(|gateway| Family::of_net(gateway) == family);
+    let more = ranges.iter().filter(|range| !has(Family::of_net(range))).map(|range| {
+        let version = Family::of_net(range).version();
+        format!("that network has no IPv{version}: take {range} out of IPALLOC_RANGE")
+    });
+    gateways.iter().filter_map(misfit).chain(more).collect()
+}
+
+/// Looks at what another network has on this node, and at what the runtime remembers of its pods.
+pub(crate) fn plan(bridge: &str, layout: &Layout, cache: &[Attached], ranges: &[IpNet]) -> Plan {
+    let first = |family| layout.gateways.iter().find(|net| Family::of_net(net) == family).copied();
+    let gateways = Family::ALL.into_iter().filter_map(first).collect();
+    let mut out = Plan { gateways, ..Plan::default() };
+    if out.gateways.is_empty() {
+        out.obstacles.push(if bridge.is_empty() {
+            format!("it has no VXLAN device of flannel's, as Canal does: {PAUSE_INSTEAD}")
+        } else {
+            format!(
+                "this node has no pod of that network yet, and no address on {bridge}, so nobody knows \
+                 its part of the pod network: start a pod here first"
+            )
+        });
+        return out;
     }
-    let mut unknown = bridge.ports.clone();
+    out.obstacles = misfits(&out.gateways, ranges);
+    let mut unknown = layout.devices.clone();
     for pod in cache {
-        let inside = |ip| gateway.contains(ip);
+        let inside = |ip| out.gateways.iter().any(|gateway| gateway.contains(ip));
         if pod.addresses.is_empty() || !pod.addresses.iter().all(inside) {
             continue;
         }
@@ -120,8 +132,11 @@ pub(crate) fn plan(name: &str, bridge: &Bridge, cache: &[Attached], ranges: &[Ip
         if !unknown.remove(&pod.host_ifname) && !unknown.remove(&ours) {
             continue;
         }
-        let origin =
-            Origin { host_ifname: pod.host_ifname.clone(), bridge: name.to_owned(), mac: pod.mac };
+        let origin = Origin {
+            host_ifname: pod.host_ifname.clone(),
+            bridge: bridge.to_owned(),
+            mac: pod.mac,
+        };
         let alias = Alias {
             key: pod.key.clone(),
             addresses: pod.addresses.clone(),
@@ -136,7 +151,7 @@ pub(crate) fn plan(name: &str, bridge: &Bridge, cache: &[Attached], ranges: &[Ip
         let more = unknown.len().saturating_sub(some.len());
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
         out.obstacles.push(format!(
-            "nobody knows whose these devices on {name} are: {}{more}; the runtime notes it in \
+            "nobody knows whose these devices are: {}{more}; the runtime notes it in \
              CNI_CACHE_DIR/results, which the agent must be able to read",
             some.join(", ")
         ));
@@ -154,6 +169,8 @@ mod tests {
     fn attached(number: u8) -> Attached {
         Attached {
             key: AttachmentKey { container_id: format!("c{number}"), ifname: "eth0".into() },
+            network: "cbr0".into(),
+            file: std::path::PathBuf::new(),
             pod: Some(format!("default/p{number}")),
             uid: None,
             addresses: vec![[10, 244, 1, number].into()],
@@ -163,9 +180,9 @@ mod tests {
         }
     }
 
-    fn bridge(ports: &[u8]) -> Bridge {
-        let ports = ports.iter().map(|number| format!("veth{number}")).collect();
-        Bridge { addresses: vec!["10.244.1.1/24".parse().unwrap()], ports }
+    fn bridge(ports: &[u8]) -> Layout {
+        let devices = ports.iter().map(|number| format!("veth{number}")).collect();
+        Layout { gateways: vec!["10.244.1.1/24".parse().unwrap()], devices }
     }
 
     #[test]
@@ -178,7 +195,9 @@ mod tests {
         assert_eq!((found.plugin.as_str(), found.bridge.as_deref()), ("flannel", Some("cni0")));
         let own = json!({"plugins": [{"type": "flannel", "delegate": {"bridge": "br-pods"}}]});
         assert_eq!(of(own).unwrap().bridge.as_deref(), Some("br-pods"));
-        assert_eq!(of(json!({"type": "calico"})).unwrap().bridge, None);
+        let calico = |ipam: &str| of(json!({"type": "calico", "ipam": {"type": ipam}})).unwrap();
+        assert_eq!(calico("calico-ipam").supported(), None);
+        assert_eq!(calico("host-local").supported(), Some((Kind::Canal, "")));
         let weave =
             json!({"plugins": [{"name": "weave", "type": "weave-net", "hairpinMode": true}]});
         assert_eq!(of(weave).unwrap().supported(), Some((Kind::Weave, "weave")));
@@ -209,19 +228,25 @@ mod tests {
 
     #[test]
     fn a_range_that_does_not_fit_stands_in_the_way() {
-        let obstacles = |range: &str, bridge: &Bridge| {
-            plan("cni0", bridge, &[], &[range.parse().unwrap()]).obstacles.join(" ")
+        let nets = |text: &str| text.split_whitespace().map(|net| net.parse().unwrap()).collect();
+        let obstacles = |ranges: &str, gateways: &str| {
+            let (layout, ranges): (_, Vec<_>) =
+                (Layout { gateways: nets(gateways), ..Layout::default() }, nets(ranges));
+            plan("cni0", &layout, &[], &ranges).obstacles.join(" ")
         };
-        let none = bridge(&[]);
-        assert_eq!(obstacles("10.244.0.0/16", &none), "");
-        assert!(obstacles("10.32.0.0/12", &none).contains("the pods here are in 10.244.1.0/24"));
-        let small = Bridge { addresses: vec!["10.244.1.1/28".parse().unwrap()], ..none.clone() };
-        assert!(obstacles("10.244.0.0/16", &small).contains("at least a /26"));
-        let both = Bridge {
-            addresses: ["10.244.1.1/24", "fd00:1::1/64"].map(|net| net.parse().unwrap()).to_vec(),
-            ..none
-        };
-        assert!(obstacles("10.244.0.0/16", &both).contains("IPv6"));
-        assert!(obstacles("10.244.0.0/16", &Bridge::default()).contains("start a pod here first"));
+        let (ipv4, both) = ("10.244.0.0/16", "10.244.0.0/16 fd00::/56");
+        assert_eq!(obstacles(ipv4, "10.244.1.1/24"), "");
+        assert_eq!(obstacles(both, "fd00:0:0:1::1/64 10.244.1.1/24"), "");
+        assert_eq!(obstacles("fd00::/56", "fd00:0:0:1::1/64"), "");
+        for (ranges, gateways, said) in [
+            ("10.32.0.0/12", "10.244.1.1/24", "the pods here are in 10.244.1.0/24"),
+            (ipv4, "10.244.1.1/28", "at least a /26"),
+            (ipv4, "10.244.1.1/24 fd00:0:0:1::1/64", "the pods here are in fd00:0:0:1::/64"),
+            (both, "10.244.1.1/24", "take fd00::/56 out of IPALLOC_RANGE"),
+            (ipv4, "", "start a pod here first"),
+        ] {
+            let found = obstacles(ranges, gateways);
+            assert!(found.contains(said), "{ranges}, {gateways}: {found}");
+        }
     }
 }

@@ -10,13 +10,13 @@ use weft_proto::api::Reason;
 use weft_proto::ledger::{Op, Outcome};
 
 use super::conditions::{unfinished, untold};
-use super::{AGAIN, Blocked, PATIENCE, RECORD, Record, look, off};
+use super::networks::Kind;
+use super::{AGAIN, Blocked, PATIENCE, RECORD, Record, host_local, look, off};
 use crate::daemon::App;
 use crate::pods::cni;
 use weft_config::Config;
-use weft_dataplane::takeover::{
-    give_back, is_there, leave, remove_direct_routes, remove_predecessor,
-};
+use weft_dataplane::takeover::{give_back, leave};
+use weft_proto::attachment::Alias;
 
 /// Other nodes hear that this one has no part of the pod network any more, and go by the tunnels of
 /// the network before.
@@ -40,13 +40,11 @@ pub(super) async fn run(app: &App, record: &Record) {
 async fn prepare(app: &App, record: &Record) -> Result<()> {
     let (config, before, ipam) = (app.config.clone(), record.clone(), Arc::clone(&app.ipam));
     let hand_back = move || {
-        let mut pods = weft_dataplane::attached()?;
         // The device of a pod that is gone may still be there.
-        pods.retain(|pod| ipam.lease(&pod.key).is_some());
-        let told = before.kind().hand_back(before.gateway, &before.parts, &pods);
+        let told = tell(&config, &before, |pod| ipam.lease(&pod.key).is_some());
         // Weave Net's agent does not start beside weft's routes. It gives none of weft's addresses to
         // others before it is told.
-        if told.is_err() && !before.kind().answers(&config) {
+        if told.is_err() && before.kind() == Kind::Weave && !before.kind().answers(&config) {
             return Ok(true);
         }
         told.map(|()| false)
@@ -80,29 +78,30 @@ async fn prepare(app: &App, record: &Record) -> Result<()> {
     Record { undo: true, untold, ..record.clone() }.write(&app.config)
 }
 
-/// Puts the pods back on their bridge, and removes what else weft has in the kernel.
+/// Wires the pods as they were, and removes what else weft has in the kernel.
 pub(super) fn give_back_all(config: &Config, record: &Record) -> Result<()> {
     let mut pods = weft_dataplane::attached()?;
     pods.retain(|alias| alias.origin.is_some());
     if !pods.is_empty() {
-        give_back(&config.node_name, &pods)?;
+        give_back(&config.node_name, &pods, &record.predecessor())?;
     }
     leave()?;
     if record.untold {
-        tell(config, record).map_err(|error| Blocked(untold(record, &error)))?;
+        tell(config, record, |_| true).map_err(|error| Blocked(untold(record, &error)))?;
     }
     fs::remove_file(config.state_dir.join(RECORD))?;
     tracing::info!(pods = pods.len(), "given back to {}", record.plugin);
     Ok(())
 }
 
-/// Tells the agent of the network before what it could not hear earlier.
-fn tell(config: &Config, record: &Record) -> Result<()> {
+/// Tells the network before who has which address: its own pods, and those of weft's that `live`.
+fn tell(config: &Config, record: &Record, live: impl Fn(&Alias) -> bool) -> Result<()> {
     let (kind, bridge) = (record.kind(), &record.bridge);
     let plan = look(config, kind, bridge, &kind.on_node(bridge)?)?;
     let mut pods = weft_dataplane::attached()?;
+    pods.retain(live);
     pods.extend(plan.pods.into_iter().map(|pod| pod.alias));
-    kind.hand_back(record.gateway, &record.parts, &pods)
+    kind.hand_back(config, record, &pods)
 }
 
 /// Removes what is left of the network before, and starts the agent anew, as one of many that never had
@@ -125,20 +124,18 @@ pub(super) async fn finish(app: &App, record: &Record) {
 }
 
 fn remove(config: &Config, record: &Record) -> Result<()> {
-    if record.predecessor().find()?.is_some_and(|bridge| !bridge.ports.is_empty()) {
-        bail!("{} still has pods on {}", record.plugin, record.bridge);
+    let before = record.predecessor();
+    if let Some(device) = before.find()?.devices.first() {
+        bail!("{} still has pods, as that behind {device}", record.plugin);
     }
     if record.kind().answers(config) {
         bail!("{} still runs on this node: delete its DaemonSet", record.plugin);
     }
-    let before = record.predecessor();
-    remove_predecessor(&before)?;
-    if let Some(length) = before.subnet_len {
-        remove_direct_routes(&config.ranges, length)?;
-    }
+    before.remove()?;
+    before.remove_direct_routes(&config.ranges)?;
     // Its agent notices that at once.
     std::thread::sleep(HEARD);
-    if is_there(&before)? {
+    if before.is_there()? {
         bail!(
             "{} still runs on this node, and makes its devices again: delete its DaemonSet",
             record.plugin
@@ -149,6 +146,7 @@ fn remove(config: &Config, record: &Record) -> Result<()> {
             let _ = fs::remove_file(left);
         }
     }
+    host_local::remove(config, record);
     fs::remove_file(config.state_dir.join(RECORD))?;
     Ok(())
 }

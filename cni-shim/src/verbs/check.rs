@@ -4,6 +4,7 @@ use std::io::Write;
 use std::net::IpAddr;
 
 use weft_netlink::codec::F_DUMP;
+use weft_proto::attachment::Alias;
 use weft_proto::cni::{CniError, Conf, Env, Outcome, SpecVersion, code};
 use weft_proto::names::{self, format_mac};
 
@@ -20,12 +21,57 @@ fn failed(msg: String) -> CniError {
 
 pub(crate) fn run(env: &Env, conf: &Conf, agent: &Agent) -> Result<(), CniError> {
     conf.version.require(SpecVersion::V0_4_0, "CHECK")?;
+    let mut host = Socket::open().map_err(|error| {
+        CniError::new(code::KERNEL, format!("cannot open a netlink socket: {error}"))
+    })?;
+    let end = link_named(&mut host, &names::host_ifname(&env.key.container_id, &env.key.ifname))?;
+    let adopted = end.and_then(|end| Alias::parse(&end.alias)).filter(|it| it.origin.is_some());
+    let mut wrong = Vec::new();
+    let (inside, addresses) = match adopted {
+        Some(alias) => (check_adopted(env, &alias.addresses, &mut wrong)?, alias.addresses),
+        None => check_result(env, conf, &mut wrong)?,
+    };
+    check_host(&mut host, env, &inside, &addresses, &mut wrong)?;
+    if !wrong.is_empty() {
+        return Err(failed(wrong.join("; ")));
+    }
+    check_lease(env, agent, &addresses)
+}
+
+/// A pod that another network has wired has that one's gateway and routes, and runtimes have no result
+/// of weft's for it.
+fn check_adopted(
+    env: &Env,
+    addresses: &[IpAddr],
+    wrong: &mut Vec<String>,
+) -> Result<LinkView, CniError> {
+    let (mut pod, inside) = enter(env, wrong)?;
+    check_addresses(&mut pod, &inside, addresses, wrong)?;
+    Ok(inside)
+}
+
+/// A socket in the pod's namespace, and its interface.
+fn enter(env: &Env, wrong: &mut Vec<String>) -> Result<(Socket, LinkView), CniError> {
+    let mut pod = Sandbox::open(&env.netns)?.run(Socket::open)?;
+    let inside = link_named(&mut pod, &env.key.ifname)?
+        .ok_or_else(|| failed(format!("{} is gone from the container", env.key.ifname)))?;
+    if !inside.up {
+        wrong.push(format!("{} is down", env.key.ifname));
+    }
+    Ok((pod, inside))
+}
+
+/// Compares the pod with the result of its ADD. Returns its interface and addresses.
+fn check_result(
+    env: &Env,
+    conf: &Conf,
+    wrong: &mut Vec<String>,
+) -> Result<(LinkView, Vec<IpAddr>), CniError> {
     let prev = conf.prev_result.as_ref().ok_or_else(|| {
         CniError::new(code::INVALID_CONFIG, "CHECK without prevResult")
             .details("the runtime must pass what ADD returned")
     })?;
     let outcome = Outcome::parse(prev)?;
-    let sandbox = Sandbox::open(&env.netns)?;
     let (index, told) = outcome
         .interfaces
         .iter()
@@ -44,13 +90,7 @@ pub(crate) fn run(env: &Env, conf: &Conf, agent: &Agent) -> Result<(), CniError>
         .map(|ip| ip.address.addr())
         .collect();
 
-    let mut pod = sandbox.run(Socket::open)?;
-    let inside = link_named(&mut pod, &env.key.ifname)?
-        .ok_or_else(|| failed(format!("{} is gone from the container", env.key.ifname)))?;
-    let mut wrong = Vec::new();
-    if !inside.up {
-        wrong.push(format!("{} is down", env.key.ifname));
-    }
+    let (mut pod, inside) = enter(env, wrong)?;
     if !told.mac.is_empty() && !told.mac.eq_ignore_ascii_case(&format_mac(inside.mac)) {
         wrong.push(format!(
             "{} has MAC {}, not {}",
@@ -62,16 +102,12 @@ pub(crate) fn run(env: &Env, conf: &Conf, agent: &Agent) -> Result<(), CniError>
     if let Some(mtu) = told.mtu.filter(|mtu| *mtu != inside.mtu) {
         wrong.push(format!("{} has MTU {}, not {mtu}", env.key.ifname, inside.mtu));
     }
-    check_pod(&mut pod, &inside, &outcome, &addresses, &mut wrong)?;
+    check_addresses(&mut pod, &inside, &addresses, wrong)?;
+    check_pod(&mut pod, &inside, &outcome, &addresses, wrong)?;
+    Ok((inside, addresses))
+}
 
-    let mut host = Socket::open().map_err(|error| {
-        CniError::new(code::KERNEL, format!("cannot open a netlink socket: {error}"))
-    })?;
-    check_host(&mut host, env, &inside, &addresses, &mut wrong)?;
-    if !wrong.is_empty() {
-        return Err(failed(wrong.join("; ")));
-    }
-
+fn check_lease(env: &Env, agent: &Agent, addresses: &[IpAddr]) -> Result<(), CniError> {
     let lease = match agent.attachment(&env.key) {
         // Runtimes make a pod anew if this fails, and it has all it needs.
         Err(error) if error.is_away() => {
@@ -88,6 +124,24 @@ pub(crate) fn run(env: &Env, conf: &Conf, agent: &Agent) -> Result<(), CniError>
     }
 }
 
+fn check_addresses(
+    pod: &mut Socket,
+    inside: &LinkView,
+    addresses: &[IpAddr],
+    wrong: &mut Vec<String>,
+) -> Result<(), CniError> {
+    let mut batch = Batch::default();
+    batch.add(get_addresses(), F_DUMP, "list addresses");
+    let replies = pod.run(&batch)?.into_iter().flatten();
+    let there: Vec<_> = replies.filter_map(|reply| AddressView::parse(&reply.payload)).collect();
+    for address in addresses {
+        if !there.iter().any(|it| it.link == inside.index && it.address == *address) {
+            wrong.push(format!("{} has lost address {address}", inside.name));
+        }
+    }
+    Ok(())
+}
+
 fn check_pod(
     pod: &mut Socket,
     inside: &LinkView,
@@ -100,10 +154,6 @@ fn check_pod(
         batch.add(message, F_DUMP, what);
         pod.run(&batch).map(|replies| replies.into_iter().flatten().collect::<Vec<_>>())
     };
-    let there: Vec<_> = dump(get_addresses(), "list addresses")?
-        .iter()
-        .filter_map(|r| AddressView::parse(&r.payload))
-        .collect();
     let neighbours: Vec<_> = dump(get_neighbours(), "list neighbours")?
         .iter()
         .filter_map(|r| NeighbourView::parse(&r.payload))
@@ -112,9 +162,6 @@ fn check_pod(
     for address in addresses {
         let replies = dump(get_routes(crate::net::family(*address)), "list routes")?;
         routes.extend(replies.iter().filter_map(|r| RouteView::parse(&r.payload)));
-        if !there.iter().any(|it| it.link == inside.index && it.address == *address) {
-            wrong.push(format!("{} has lost address {address}", inside.name));
-        }
         let gateway = gateway(*address);
         if !neighbours.iter().any(|n| n.link == inside.index && n.permanent && n.address == gateway)
         {

@@ -6,11 +6,13 @@ use std::path::Path;
 
 use anyhow::Result;
 use serde_json::{Value, json};
+use weft_proto::Family;
 
+use super::flannel::{self, Flannel};
 use super::netns::Netns;
 use super::topology::{NodePlan, PodPlan, Topology};
+use super::weave;
 use super::weaver::Weaver;
-use super::{flannel, weave};
 
 /// Below a node's directory, as `CNI_CACHE_DIR`.
 pub const CACHE: &str = "cni";
@@ -20,6 +22,10 @@ pub const CACHE: &str = "cni";
 pub enum OldNetwork {
     /// With VXLAN.
     Flannel,
+    /// The same, and pods have IPv6 as well.
+    FlannelDualStack,
+    /// flannel's tunnels with Calico's plugin, as in RKE2.
+    Canal,
     /// Weave Net, with its fast datapath.
     Weave,
 }
@@ -28,7 +34,8 @@ impl OldNetwork {
     /// What people call it.
     pub fn title(self) -> &'static str {
         match self {
-            Self::Flannel => "flannel",
+            Self::Flannel | Self::FlannelDualStack => "flannel",
+            Self::Canal => "Canal",
             Self::Weave => "Weave Net",
         }
     }
@@ -36,7 +43,8 @@ impl OldNetwork {
     /// `IPALLOC_RANGE`.
     pub fn range(self) -> &'static str {
         match self {
-            Self::Flannel => flannel::RANGE,
+            Self::Flannel | Self::Canal => flannel::RANGE,
+            Self::FlannelDualStack => flannel::RANGES,
             Self::Weave => weave::RANGE,
         }
     }
@@ -44,25 +52,24 @@ impl OldNetwork {
     /// The file that it installs for container runtimes.
     pub fn configuration(self) -> &'static str {
         match self {
-            Self::Flannel => "10-flannel.conflist",
+            Self::Flannel | Self::FlannelDualStack => "10-flannel.conflist",
+            Self::Canal => "10-canal.conflist",
             Self::Weave => "10-weave.conflist",
         }
     }
 
-    /// Its pods are ports of it.
-    pub fn bridge(self) -> &'static str {
-        match self {
-            Self::Flannel => "cni0",
-            Self::Weave => "weave",
-        }
+    fn flannel(self) -> Option<Flannel> {
+        let families: &[Family] = match self {
+            Self::Weave => return None,
+            Self::FlannelDualStack => &Family::ALL,
+            Self::Flannel | Self::Canal => &[Family::V4],
+        };
+        Some(Flannel { families, canal: self == Self::Canal })
     }
 
     /// Other variables that agents need to take it over.
     pub fn variables(self, directory: &Path) -> Vec<(String, String)> {
-        let more: &[_] = match self {
-            Self::Flannel => &[],
-            Self::Weave => &weave::VARIABLES,
-        };
+        let more: &[_] = if self == Self::Weave { &weave::VARIABLES } else { &[] };
         let more = more.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         let cache = directory.join(CACHE).display().to_string();
         more.chain([("CNI_CACHE_DIR".to_owned(), cache)]).collect()
@@ -77,13 +84,17 @@ impl OldNetwork {
         directory: &Path,
         conf_dir: &Path,
     ) -> Result<Option<Weaver>> {
-        match self {
-            Self::Flannel => flannel::wire(plan, node, directory, conf_dir).map(|()| None),
-            Self::Weave => weave::wire(plan, node, directory, conf_dir).map(Some),
+        fs::create_dir_all(conf_dir)?;
+        fs::create_dir_all(directory.join(CACHE).join("results"))?;
+        let file = conf_dir.join(self.configuration());
+        match self.flannel() {
+            Some(flannel) => flannel.wire(plan, node, &file).map(|()| None),
+            None => weave::wire(plan, node, &file).map(Some),
         }
     }
 
-    /// Attaches a pod as its plugin does it. flannel's gets the address that ends with `last`.
+    /// Attaches a pod as its plugin does it. flannel's gets addresses that end with `last`. Returns
+    /// one of its addresses: where pods have two, of each family in turn.
     pub fn attach(
         self,
         node: &NodePlan,
@@ -91,16 +102,21 @@ impl OldNetwork {
         plan: &mut PodPlan,
         last: usize,
     ) -> Result<IpAddr> {
-        match self {
-            Self::Flannel => flannel::attach(node, directory, plan, last),
-            Self::Weave => weave::attach(node, directory, plan),
-        }
+        let Some(flannel) = self.flannel() else { return weave::attach(node, directory, plan) };
+        let addresses = flannel.attach(node, directory, plan, last)?;
+        Ok(addresses[last % addresses.len()])
     }
 
-    /// Devices of pods that are still ports of its bridge.
-    pub fn bridged(self, node: &Netns) -> Result<usize> {
-        let ports = node.exec(&["ip", "-o", "link", "show", "master", self.bridge()])?;
-        Ok(ports.lines().filter(|line| !line.contains("vethwe-bridge")).count())
+    /// How many pods of a node are wired as by its plugin.
+    pub fn pods_left(self, node: &Netns) -> Result<usize> {
+        let links = node.exec(&["ip", "-o", "link"])?;
+        let sign = match self {
+            Self::Flannel | Self::FlannelDualStack => " master cni0 ",
+            Self::Canal => ": cali",
+            Self::Weave => " master weave ",
+        };
+        let of_pod = |link: &&str| link.contains(sign) && !link.contains(": vethwe-bridge");
+        Ok(links.lines().filter(of_pod).count())
     }
 }
 

@@ -85,7 +85,7 @@ impl Lab {
         let outcome = traffic.connections.close();
         let mut left = 0;
         for agent in &self.agents {
-            left += network.bridged(&agent.spec.netns)?;
+            left += network.pods_left(&agent.spec.netns)?;
         }
         self.say(&format!(
             "weft has taken over {} of {}: {} of {} connections broken, the longest pause {} ms; of {} \

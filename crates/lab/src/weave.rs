@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::http;
 use super::netns::Netns;
-use super::old_network::{CACHE, remember};
+use super::old_network::remember;
 use super::topology::{NodePlan, PodPlan, Topology};
 use super::weaver::{ADDRESS, Weaver};
 
@@ -29,12 +29,10 @@ pub(super) fn first(number: usize) -> Ipv4Addr {
     Ipv4Addr::from(number.saturating_sub(1).saturating_mul(SHARE).saturating_add(start))
 }
 
-/// Wires a node to the others, and puts Weave Net's configuration into `conf_dir`. Its agent answers until
+/// Wires a node to the others, and writes Weave Net's configuration to `file`. Its agent answers until
 /// what is returned is dropped.
-pub fn wire(plan: &Topology, node: &NodePlan, directory: &Path, conf_dir: &Path) -> Result<Weaver> {
+pub fn wire(plan: &Topology, node: &NodePlan, file: &Path) -> Result<Weaver> {
     let netns = Netns::named(&node.netns);
-    fs::create_dir_all(conf_dir)?;
-    fs::create_dir_all(directory.join(CACHE).join("results"))?;
     let conf = json!({
         "name": "weave", "cniVersion": "0.3.0",
         "plugins": [
@@ -42,7 +40,7 @@ pub fn wire(plan: &Topology, node: &NodePlan, directory: &Path, conf_dir: &Path)
             {"type": "portmap", "capabilities": {"portMappings": true}, "snat": true}
         ]
     });
-    fs::write(conf_dir.join("10-weave.conflist"), conf.to_string())?;
+    fs::write(file, conf.to_string())?;
     netns.ip(&format!(
         "link add weave address {} mtu 1376 type bridge\n\
          link add datapath mtu 1376 type bridge\n\

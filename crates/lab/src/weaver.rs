@@ -35,11 +35,13 @@ pub struct Account {
     number: usize,
     nodes: usize,
     owned: BTreeMap<Ipv4Addr, String>,
+    /// It says that it encrypts.
+    pub has_password: bool,
 }
 
 impl Weaver {
     pub(super) fn start(netns: &Netns, number: usize, nodes: usize) -> Result<Self> {
-        Account { number, nodes, owned: BTreeMap::new() }.serve(netns)
+        Account { number, nodes, owned: BTreeMap::new(), has_password: false }.serve(netns)
     }
 
     /// Ends it; it can start again.
@@ -156,7 +158,7 @@ impl Account {
         };
         let entries: Vec<Value> = (1..=self.nodes).map(share).collect();
         json!({
-            "Router": {"Name": peer(self.number), "Port": PORT, "Encryption": false},
+            "Router": {"Name": peer(self.number), "Port": PORT, "Encryption": self.has_password},
             "IPAM": {"Range": super::weave::RANGE, "Entries": entries}
         })
     }

@@ -23,7 +23,12 @@ const PLUGIN: &str = "#!/bin/sh\nexec /opt/cni/bin/bridge </etc/cni/flannel.json
 pub fn install(cluster: &KubeCluster) -> Result<()> {
     let place = |node: &KubeNode| (usize::from(node.number()), node.address(Family::V4));
     for node in cluster.nodes() {
-        tunnel(node.netns(), place(node), cluster.nodes().iter().map(place))?;
+        tunnel(
+            node.netns(),
+            weft_proto::Family::V4,
+            place(node),
+            cluster.nodes().iter().map(place),
+        )?;
         node.exec(&["sh", "-c", &rules(node.number())])?;
         reference::copy(node)?;
         let plugin = node.file("opt/cni/bin/flannel");

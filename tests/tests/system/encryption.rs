@@ -12,11 +12,14 @@ use weft_proto::api::Reason;
 use weft_proto::names::{ENCRYPTION_PORT, MESH_PORT, VXLAN_PORT, WIREGUARD};
 use weft_tests::cluster::Builder;
 use weft_tests::conditions::found;
+use weft_tests::old_network::{self, OldNetwork};
 use weft_tests::pinger::Pinger;
 use weft_tests::pod::wait_all_reach;
 use weft_tests::stream::{Steady, bulk};
 use weft_tests::tap::{Tap, UDP};
 use weft_tests::{Cluster, Node, Pod, Result, wait_until};
+
+use crate::takeover;
 
 const PATIENCE: Duration = Duration::from_secs(180);
 /// Between two echo requests.
@@ -269,4 +272,35 @@ fn what_comes_in_the_clear_arrives_nowhere() -> Result {
     let length = server.recv(&mut heard)?;
     ensure!(heard[..length] == *ENCRYPTED.as_bytes(), "{}", String::from_utf8_lossy(&heard));
     Ok(())
+}
+
+/// The stand-in for Weave Net does not encrypt: what counts is that weft never sends in the clear.
+#[test]
+#[ignore = "needs WireGuard: make test-encryption"]
+fn weave_net_with_a_password_is_taken_over() -> Result {
+    let network = OldNetwork::Weave;
+    let builder = Cluster::builder().range(network.range()).env("ENCRYPTION", "require");
+    let mut cluster = builder.env("TAKEOVER", "on").stopped().start()?;
+    let mut old = old_network::wire(&mut cluster, network, 1)?;
+    for (agent, node) in std::mem::take(&mut old.agents).into_iter().zip(cluster.nodes()) {
+        let mut account = agent.stop().context("it panicked")?;
+        account.has_password = true;
+        old.agents.push(account.serve(&node.netns())?);
+    }
+    let traffic = takeover::everywhere(&old.pods)?;
+    // Two can found the cluster. The third still has its old network for a while.
+    for numbers in [1..=2, 3..=3] {
+        for number in numbers.clone() {
+            cluster.node_mut(number).start()?;
+        }
+        for number in numbers {
+            cluster.node_mut(number).wait_ready(PATIENCE)?;
+        }
+        let new = cluster.node(1).add_pod()?;
+        for pod in &old.pods {
+            new.wait_ping(pod.address, PATIENCE)?;
+        }
+    }
+    cluster.nodes().iter().try_for_each(|node| wait_encrypted(node, 2))?;
+    takeover::stop(traffic)
 }

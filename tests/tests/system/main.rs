@@ -54,6 +54,7 @@ mod storm;
 mod surroundings;
 mod takeover;
 mod takeover_command;
+mod takeover_obstacles;
 mod trust;
 mod upgrade;
 mod upgrade_state;

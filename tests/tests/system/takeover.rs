@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use weft_lab::old_network::CACHE;
 use weft_lab::{http, weaver};
 use weft_proto::api::{Condition, Health, Reason};
 use weft_tests::old_network::{self, Old, OldNetwork, OldPod};
@@ -75,9 +76,9 @@ pub(crate) fn stop(traffic: Vec<Traffic>) -> Result<()> {
     Ok(())
 }
 
-/// Devices that are still ports of the old bridge.
-pub(crate) fn bridged(cluster: &Cluster, old: &Old, number: usize) -> Result<usize> {
-    old.network.bridged(&cluster.node(number).spec().netns)
+/// Pods that are still wired by the old network.
+pub(crate) fn pods_left(cluster: &Cluster, old: &Old, number: usize) -> Result<usize> {
+    old.network.pods_left(&cluster.node(number).spec().netns)
 }
 
 fn set(cluster: &mut Cluster, number: usize, wish: &str) {
@@ -107,6 +108,16 @@ fn pods_of_weave_net_change_over_node_by_node_and_notice_nothing() -> Result<()>
     node_by_node(OldNetwork::Weave)
 }
 
+#[test]
+fn pods_with_both_families_change_over_node_by_node_and_notice_nothing() -> Result<()> {
+    node_by_node(OldNetwork::FlannelDualStack)
+}
+
+#[test]
+fn pods_of_canal_change_over_node_by_node_and_notice_nothing() -> Result<()> {
+    node_by_node(OldNetwork::Canal)
+}
+
 fn node_by_node(network: OldNetwork) -> Result<()> {
     let cluster = Cluster::builder().range(network.range()).env("TAKEOVER", "on").stopped();
     let mut cluster = cluster.start()?;
@@ -131,7 +142,10 @@ fn node_by_node(network: OldNetwork) -> Result<()> {
     cluster.wait_ready()?;
     cluster.wait_one_ledger()?;
     for number in 1..=3 {
-        assert_eq!((bridged(&cluster, &old, number)?, cluster.node(number).veths()?.len()), (0, 2));
+        assert_eq!(
+            (pods_left(&cluster, &old, number)?, cluster.node(number).veths()?.len()),
+            (0, 2)
+        );
     }
     // Whatever they remember of the old network is not needed.
     for pod in pods {
@@ -150,7 +164,7 @@ fn node_by_node(network: OldNetwork) -> Result<()> {
     }
     // A pod that the old plugin has made all the same becomes weft's as well.
     let late = old_network::add_pod(&cluster, network, 1, 77)?;
-    wait_until("the late pod is taken over", PATIENCE, || Ok(bridged(&cluster, &old, 1)? == 0))?;
+    wait_until("the late pod is taken over", PATIENCE, || Ok(pods_left(&cluster, &old, 1)? == 0))?;
     new[2].wait_ping(late.address, PATIENCE)?;
     if network == OldNetwork::Flannel {
         weft_comes_first(&cluster)?;
@@ -161,8 +175,12 @@ fn node_by_node(network: OldNetwork) -> Result<()> {
         ensure!(status.health == Health::Ok, "{:?}", status.conditions);
         Ok(old)
     })?;
-    // The plugin ends a pod that the old one has made.
+    // The plugin checks and ends pods that the old one has made.
     let shim = cluster.node(1).shim();
+    shim.pod("CHECK", &pods[0].plan)?.ok("CHECK of an old pod")?;
+    pods[0].netns().exec(&["ip", "-4", "addr", "flush", "dev", "eth0"])?;
+    let broken = shim.pod("CHECK", &pods[0].plan)?.message();
+    ensure!(broken.contains("has lost address"), "{broken}");
     shim.pod("DEL", &pods[0].plan)?.ok("DEL of an old pod")?;
     let left =
         wait_until("its device is gone", PATIENCE, || Ok(cluster.node(1).veths()?.len() == 3));
@@ -192,7 +210,7 @@ fn an_address_of_two_is_named(cluster: &Cluster, old: &Old, taken: IpAddr) -> Re
         let conditions = cluster.node(1).status()?.conditions;
         let named = conditions.iter().any(|it| it.message.contains(&clash.plan.name));
         ensure!(named, "{conditions:?}");
-        Ok(bridged(cluster, old, 1)? == 1)
+        Ok(pods_left(cluster, old, 1)? == 1)
     })
     .map(drop)
 }
@@ -234,26 +252,40 @@ fn a_node_can_go_back_and_forth_and_then_weave_net_goes() -> Result<()> {
     back_and_forth(OldNetwork::Weave)
 }
 
+#[test]
+fn a_node_with_both_families_can_go_back_and_forth() -> Result<()> {
+    back_and_forth(OldNetwork::FlannelDualStack)
+}
+
+#[test]
+fn a_node_can_go_back_and_forth_and_then_canal_goes() -> Result<()> {
+    back_and_forth(OldNetwork::Canal)
+}
+
 fn back_and_forth(network: OldNetwork) -> Result<()> {
     let (mut cluster, mut old) = taken_over(network)?;
     let pods = &old.pods;
-    let new = cluster.node(2).add_pod()?;
+    let (new, beside) = (cluster.node(2).add_pod()?, cluster.node(1).add_pod()?);
     let traffic = everywhere(pods)?;
     set(&mut cluster, 1, "undo");
     cluster.node_mut(1).terminate()?;
     cluster.node_mut(1).start()?;
     wait_until("the pods are back on their bridge", PATIENCE, || {
-        Ok(bridged(&cluster, &old, 1)? == 2)
+        Ok(pods_left(&cluster, &old, 1)? == 2)
     })?;
     // Without Kubernetes an agent that has nothing to do ends.
     cluster.node_mut(1).wait_exit(PATIENCE)?;
-    new.wait_ping(pods[0].address, PATIENCE)?;
+    for pod in &pods[..2] {
+        pod.netns().exec(&["ip", "neigh", "flush", "all"])?;
+        new.wait_ping(pod.address, PATIENCE)?;
+        beside.wait_ping(pod.address, PATIENCE)?;
+    }
     let conf = cluster.node(1).spec().conf_dir();
     assert!(conf.join(network.configuration()).exists() && !conf.join("10-weft.conflist").exists());
     set(&mut cluster, 1, "on");
     cluster.node_mut(1).start()?;
     cluster.wait_ready()?;
-    wait_until("the pods are weft's again", PATIENCE, || Ok(bridged(&cluster, &old, 1)? == 0))?;
+    wait_until("the pods are weft's again", PATIENCE, || Ok(pods_left(&cluster, &old, 1)? == 0))?;
     cluster.wait_one_ledger()?;
     for number in 1..=3 {
         set(&mut cluster, number, "finish");
@@ -274,7 +306,16 @@ fn back_and_forth(network: OldNetwork) -> Result<()> {
     cluster.wait_ready()?;
     std::thread::sleep(Duration::from_secs(1));
     stop(traffic)?;
-    new.wait_ping(pods[0].address, PATIENCE)?;
+    for pod in pods {
+        pod.netns().exec(&["ip", "neigh", "flush", "all"])?;
+        new.wait_ping(pod.address, PATIENCE)?;
+    }
+    for node in cluster.nodes() {
+        let routes = node.exec(&["ip", "route", "show", "root", "10.0.0.0/8", "proto", "boot"])?;
+        ensure!(routes.trim().is_empty(), "the old network has left {routes}");
+        let noted = fs::read_dir(node.spec().directory.join(CACHE).join("results"))?;
+        ensure!(noted.count() == 0, "the runtime still knows the old network");
+    }
     Ok(())
 }
 
@@ -290,7 +331,7 @@ fn a_node_goes_back_to_weave_net_though_its_agent_has_ended() -> Result<()> {
     cluster.node_mut(1).terminate()?;
     cluster.node_mut(1).start()?;
     wait_until("the pods are back on their bridge", PATIENCE, || {
-        Ok(bridged(&cluster, &old, 1)? == 2)
+        Ok(pods_left(&cluster, &old, 1)? == 2)
     })?;
     cluster.node_mut(1).wait_exit(PATIENCE)?;
     let _agent = account.serve(&netns)?;
@@ -326,13 +367,13 @@ fn say_first(network: OldNetwork) -> Result<()> {
         Ok(true)
     })?;
     assert_eq!(cluster.node(1).request("GET", "/status", b"")?.code, 200);
-    assert_eq!(bridged(&cluster, &old, 1)?, 2);
+    assert_eq!(pods_left(&cluster, &old, 1)?, 2);
     let traffic = everywhere(&old.pods)?;
     set(&mut cluster, 1, "on");
     cluster.node_mut(1).terminate()?;
     cluster.node_mut(1).start()?;
     cluster.wait_ready()?;
-    wait_until("the pods are weft's", PATIENCE, || Ok(bridged(&cluster, &old, 1)? == 0))?;
+    wait_until("the pods are weft's", PATIENCE, || Ok(pods_left(&cluster, &old, 1)? == 0))?;
     stop(traffic)
 }
 
@@ -359,7 +400,7 @@ fn cut_off(network: OldNetwork) -> Result<()> {
     }
     cluster.node_mut(1).start()?;
     cluster.wait_ready()?;
-    assert_eq!((bridged(&cluster, &old, 1)?, cluster.node(1).veths()?.len()), (0, 12));
+    assert_eq!((pods_left(&cluster, &old, 1)?, cluster.node(1).veths()?.len()), (0, 12));
     std::thread::sleep(Duration::from_secs(1));
     stop(traffic)
 }
@@ -375,7 +416,7 @@ fn weave_net_and_weft_give_no_address_twice() -> Result<()> {
     cluster.wait_ready()?;
     let own = cluster.node(1).add_pod()?;
     let late = old_network::add_pod(&cluster, network, 1, 0)?;
-    wait_until("the late pod is taken over", PATIENCE, || Ok(bridged(&cluster, &old, 1)? == 0))?;
+    wait_until("the late pod is taken over", PATIENCE, || Ok(pods_left(&cluster, &old, 1)? == 0))?;
     cluster.node(1).shim().pod("DEL", &old.pods[0].plan)?.ok("DEL of an old pod")?;
     set(&mut cluster, 1, "undo");
     cluster.node_mut(1).terminate()?;

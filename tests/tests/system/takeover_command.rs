@@ -9,7 +9,7 @@ use weft_proto::api::{NodeTakeover, Stage};
 use weft_tests::old_network::{self, Old, OldNetwork};
 use weft_tests::{Cluster, Node, PATIENCE, wait_until};
 
-use crate::takeover::{bridged, everywhere, stop};
+use crate::takeover::{everywhere, pods_left, stop};
 
 /// Runs `agent takeover` on a node; its exit code, and all that it said.
 fn takeover(node: &Node, arguments: &[&str]) -> Result<(Option<i32>, String)> {
@@ -55,8 +55,8 @@ fn waiting(network: OldNetwork, kubernetes: bool) -> Result<(Cluster, Old)> {
     Ok((cluster, old))
 }
 
-fn all_bridged(cluster: &Cluster, old: &Old) -> Result<Vec<usize>> {
-    (1..=3).map(|number| bridged(cluster, old, number)).collect()
+fn all_pods_left(cluster: &Cluster, old: &Old) -> Result<Vec<usize>> {
+    (1..=3).map(|number| pods_left(cluster, old, number)).collect()
 }
 
 #[test]
@@ -82,10 +82,10 @@ fn there_and_back(network: OldNetwork, kubernetes: bool) -> Result<()> {
         said.contains("takeover --all") && said.matches("can change over").count() == 3,
         "{said}"
     );
-    ensure!(all_bridged(&cluster, &old)? == [2; 3], "something has changed");
+    ensure!(all_pods_left(&cluster, &old)? == [2; 3], "something has changed");
     let traffic = everywhere(&old.pods)?;
     succeeds(cluster.node(2), &["--all"])?;
-    ensure!(all_bridged(&cluster, &old)? == [0; 3], "not all pods are weft's");
+    ensure!(all_pods_left(&cluster, &old)? == [0; 3], "not all pods are weft's");
     cluster.wait_ready()?;
     let again = succeeds(cluster.node(3), &["--all"])?;
     ensure!(again.matches("already").count() == 3, "{again}");
@@ -93,7 +93,7 @@ fn there_and_back(network: OldNetwork, kubernetes: bool) -> Result<()> {
     cluster.node_mut(1).restart()?;
     wait_stages(cluster.node(1), &[Some(Stage::Over); 3])?;
     succeeds(cluster.node(1), &["--undo", "--all"])?;
-    ensure!(all_bridged(&cluster, &old)? == [2; 3], "not all pods are back");
+    ensure!(all_pods_left(&cluster, &old)? == [2; 3], "not all pods are back");
     // From two nodes at once.
     let (near, far) = (cluster.node(1).view(), cluster.node(3).view());
     let other = std::thread::spawn(move || succeeds(&far, &["--all"]));
@@ -133,11 +133,11 @@ fn a_takeover_that_is_cut_off_ends_well() -> Result<()> {
     // What can be done is done, and the command says what is left.
     let (code, said) = takeover(cluster.node(1), &["--all"])?;
     ensure!(code == Some(1) && said.contains("stopped at n3"), "{said}");
-    ensure!(all_bridged(&cluster, &old)? == [0, 0, 2], "n1 has not changed over");
+    ensure!(all_pods_left(&cluster, &old)? == [0, 0, 2], "n1 has not changed over");
     cluster.node_mut(3).start()?;
     wait_stages(cluster.node(1), &[Some(Stage::Over), Some(Stage::Over), Some(Stage::Before)])?;
     succeeds(cluster.node(1), &["n3"])?;
-    ensure!(all_bridged(&cluster, &old)? == [0; 3], "n3 has not changed over");
+    ensure!(all_pods_left(&cluster, &old)? == [0; 3], "n3 has not changed over");
     stop(traffic)
 }
 

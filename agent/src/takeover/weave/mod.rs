@@ -12,13 +12,13 @@ use std::ops::RangeInclusive;
 use anyhow::Result;
 use ipnet::IpNet;
 use weft_config::Config;
-use weft_dataplane::takeover::{is_device, macs_behind};
+use weft_dataplane::takeover::device_names;
 use weft_proto::attachment::{Alias, AttachmentKey};
 use weft_proto::ledger::list;
-use weft_proto::names::{EXPOSE_ID, host_ifname};
+use weft_proto::names::EXPOSE_ID;
+use weft_proto::settings::EncryptionMode;
 
-use super::cache::Attached;
-use super::survey::Plan;
+use super::survey::{PAUSE_INSTEAD, Plan};
 
 pub(super) const PLUGIN: &str = "weave-net";
 /// What the devices between its bridge and its tunnels begin with.
@@ -30,24 +30,14 @@ pub(super) const PORTS: RangeInclusive<u16> = 6781..=6784;
 /// Whose weft's addresses are for its agent.
 const RESERVED: &str = "weft";
 
-/// Its plugin tells the runtime addresses only.
-pub(super) fn complete(pods: &mut Vec<Attached>, ports: &BTreeSet<String>) -> Result<()> {
-    let macs = macs_behind(ports)?;
-    pods.retain_mut(|pod| {
-        let named = format!("vethwepl{}", pod.key.container_id.chars().take(7).collect::<String>());
-        // The second, if an earlier life was cut off when it had just given that name.
-        let ours = host_ifname(&pod.key.container_id, &pod.key.ifname);
-        let found = macs.get(&named).or_else(|| macs.get(&ours));
-        pod.host_ifname = named;
-        pod.mac = found.copied().unwrap_or_default();
-        found.is_some()
-    });
-    Ok(())
+/// A pod's device. Its plugin tells the runtime addresses only.
+pub(super) fn device(pod: &AttachmentKey) -> String {
+    format!("vethwepl{}", pod.container_id.chars().take(7).collect::<String>())
 }
 
 /// Finds the blocks that this node is to have, and what is in the way.
 pub(super) fn judge(config: &Config, plan: &mut Plan) {
-    let Some(gateway) = plan.gateway else { return };
+    let Some(gateway) = plan.gateways.first().copied() else { return };
     let mut say = |what: String| plan.obstacles.push(what);
     // Two agents cannot have one port. To ask there would be to ask oneself.
     if config.http_addr.port() == client::ADDRESS.port() {
@@ -68,12 +58,12 @@ pub(super) fn judge(config: &Config, plan: &mut Plan) {
     if config.direct_routing {
         say("DIRECT_ROUTING is on: turn it on when all nodes have changed over".to_owned());
     }
-    if report.router.encryption {
-        say("Weave Net encrypts packets, and weft cannot before all nodes have changed over: replace that \
-             network with all its pods instead"
+    if report.router.encryption && config.encryption != EncryptionMode::Require {
+        say("Weave Net encrypts packets, and weft would send them in the clear: set \
+             ENCRYPTION=require"
             .to_owned());
     }
-    if !is_device(JOINT).unwrap_or(false) {
+    if !device_names().is_ok_and(|names| names.contains(JOINT)) {
         say(format!("its bridge has no {JOINT}, so it is not wired in a way that weft knows"));
     }
     let range = config.ranges.iter().find(|range| range.contains(&gateway.addr()));
@@ -88,7 +78,7 @@ pub(super) fn judge(config: &Config, plan: &mut Plan) {
             let shared: Vec<IpNet> = shared.into_iter().map(IpNet::from).collect();
             plan.obstacles.push(format!(
                 "weft gives a block of addresses to one node, and in Weave Net this one shares {} with \
-                 others: replace that network with all its pods instead",
+                 others: {PAUSE_INSTEAD}",
                 list(&shared)
             ));
         }
@@ -116,7 +106,7 @@ fn ipv4(address: IpAddr) -> Option<Ipv4Addr> {
 
 /// Keeps all free addresses of these blocks for weft.
 pub(super) fn reserve(plan: &Plan) -> Result<()> {
-    let Some(gateway) = plan.gateway else { return Ok(()) };
+    let Some(gateway) = plan.gateways.first() else { return Ok(()) };
     let owned = client::owned()?;
     let taken: BTreeSet<IpAddr> = owned.into_values().flatten().collect();
     for address in plan.parts.iter().flat_map(addresses).filter(|ip| !taken.contains(ip)) {

@@ -193,8 +193,8 @@ struct State {
     next_waiter: u64,
     leaving: Leaving,
     gate: Gate,
-    /// Kept for the node itself; no pod gets it.
-    own: Option<IpAddr>,
+    /// Kept for the node itself, by family; no pod gets them.
+    own: [Option<IpAddr>; 2],
     /// Counts changes of leases: observers compare it to see whether to look.
     generation: u64,
     /// Leases that came, went or changed since somebody last took the changes.
@@ -314,7 +314,7 @@ impl IpamService {
                 next_waiter: 0,
                 leaving: Leaving::No,
                 gate: Gate::Open,
-                own: None,
+                own: [None; 2],
                 generation: 0,
                 changed: BTreeSet::new(),
                 unwritten: None,
@@ -489,7 +489,7 @@ impl IpamService {
 
     /// The node itself is to have this address, and no pod.
     pub fn keep_for_node(&self, address: IpAddr) {
-        self.lock().own = Some(address);
+        self.lock().own[Family::of(address) as usize] = Some(address);
     }
 
     /// Whether new addresses are given out.

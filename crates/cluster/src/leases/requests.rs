@@ -248,14 +248,15 @@ impl IpamService {
         Some(answer)
     }
 
-    /// The node's own address, before a pod gets it: after a reboot pods are the first to ask.
+    /// The node's own addresses, before a pod gets one: after a reboot pods are the first to ask.
     fn take_own(&self, state: &mut State) {
-        let Some(address) = state.own else { return };
-        let key = http_key(names::EXPOSE_ID);
-        let has = state.table.addresses(&key).iter().any(|a| a.is_ipv6() == address.is_ipv6());
-        if !has {
-            // What is in the way, the node finds out when it asks itself.
-            let _ = self.take(state, &key, address, &LeaseFacts::default());
+        for address in state.own.into_iter().flatten() {
+            let key = http_key(names::EXPOSE_ID);
+            let has = state.table.addresses(&key).iter().any(|a| a.is_ipv6() == address.is_ipv6());
+            if !has {
+                // What is in the way, the node finds out when it asks itself.
+                let _ = self.take(state, &key, address, &LeaseFacts::default());
+            }
         }
     }
 

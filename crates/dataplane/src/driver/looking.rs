@@ -1,6 +1,5 @@
 //! The thorough way: the whole kernel is read, and brought to what should be there.
 
-use std::collections::BTreeSet;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::time::Instant;
@@ -10,7 +9,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use super::super::DataplaneError;
 use super::super::cleanup::failed;
 use super::super::facts::{accept_ra, forwarding, routers, rp_filter, underlay};
-use super::super::model::{Link, Op};
+use super::super::model::Op;
 use super::super::{observe, takeover};
 use super::{Driver, Sockets, rules_failed};
 use crate::firewall::transaction;
@@ -20,6 +19,7 @@ use weft_host::machine::now_ms;
 use weft_host::text::moment;
 use weft_netlink::socket::Refused;
 use weft_netlink::sysctl;
+use weft_proto::names::bridge_mac;
 
 /// An intent or command that comes in breaks a look off. After so many in a row it has to wait.
 const BREAK_OFF: u32 = 3;
@@ -99,18 +99,15 @@ impl Driver {
 
     /// Pods that another network has wired send to MACs that no device here has.
     fn keep_adopted(&mut self) {
-        let links = self.seen.observed.links.iter();
-        let origin = |link: &Link| link.alias.as_ref().is_some_and(|alias| alias.origin.is_some());
-        let mut devices: BTreeSet<&str> =
-            links.filter(|(_, link)| origin(link)).map(|(name, _)| name.as_str()).collect();
+        let links = &self.seen.observed.links;
+        let mut devices = takeover::adopted(links, bridge_mac(&self.config.node_name));
         let before = self.config.before.as_ref();
         // On a bridge of all nodes, pods elsewhere ask for those here.
-        if devices.is_empty() && !before.is_some_and(takeover::Predecessor::is_common) {
+        if devices.is_empty() && !before.is_some_and(takeover::Predecessor::is_shared) {
             return;
         }
         // As long as it is there, it may have pods that the next sweep adopts.
-        let bridge = before.map(|before| before.bridge.as_str());
-        devices.extend(bridge.filter(|name| self.seen.observed.links.contains_key(*name)));
+        devices.extend(before.into_iter().flat_map(|before| before.bridge_among(links)));
         match takeover::keep(&mut self.sockets.nft, &devices) {
             Ok(true) => self.note_repair(1, "frames for the MACs of another network"),
             Ok(false) => {}

@@ -192,7 +192,9 @@ pub(crate) fn ruleset(wanted: Wanted<'_>) -> Ruleset {
     anti_spoofing::rules(&mut add);
     forged(wanted, &mut add);
     if wanted.config.encryption == EncryptionMode::Require {
-        in_the_clear(wanted.config.vxlan_port, ranges, &mut add);
+        // Pods of nodes that have not changed over yet come by the devices of their network.
+        let guarded = if wanted.config.before.is_some() { &[] } else { ranges };
+        in_the_clear(wanted.config.vxlan_port, guarded, &mut add);
     }
     if wanted.config.encryption != EncryptionMode::Off {
         encrypted_again(wanted.config.vxlan_port, &mut add);

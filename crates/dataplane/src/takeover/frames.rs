@@ -3,15 +3,24 @@
 //! A pod that was a port of a bridge sends to the bridge's MAC, and to those of the pods beside it. The
 //! kernel drops what has another MAC than the device that it comes in by. So for these devices it
 //! is told that all is for the node, as early as it can be.
+//!
+//! Such a pod also goes on asking for MACs. With IPv4 the kernel answers (proxy ARP), with IPv6 a rule.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use weft_proto::attachment::Alias;
+
+use crate::model::Mac;
 use weft_netlink::codec::{F_APPEND, F_CREATE, Writer, attr, be32, text};
 use weft_netlink::nft::batch::{
     Batch, DELCHAIN, DELTABLE, GETCHAIN, NEWCHAIN, NEWRULE, NEWTABLE, gone_is_empty, header,
     of_table,
 };
 use weft_netlink::nft::expr::Rule;
+use weft_netlink::nft::fib::knows;
+use weft_netlink::nft::ndp::Advertisement;
 use weft_netlink::socket::{Refused, Requests};
 
 /// Of the family `netdev`, whose chains belong to devices.
@@ -20,13 +29,32 @@ const NETDEV: u8 = 5;
 /// Before everything else that looks at what comes in.
 const FIRST: i32 = -500;
 
+/// Devices by name, each with its answer to neighbour solicitations if pods behind it have IPv6.
+pub(crate) type Devices<'a> = BTreeMap<&'a str, Option<Advertisement>>;
+
+/// What a pod hears when it asks for a neighbour of IPv6: the node, which has `mac`.
+pub(crate) fn answer(pod: &Alias, mac: Mac) -> Option<Advertisement> {
+    pod.addresses.iter().any(IpAddr::is_ipv6).then_some(Advertisement { mac, overrides: true })
+}
+
+/// The option that this kernel was built without, though pods with or without IPv6 need it.
+pub fn missing_kernel_option(ipv6: bool) -> Option<&'static str> {
+    let mut socket = Requests::open(NETLINK_NETFILTER).ok()?;
+    if !knows(&mut socket, NETDEV, Rule::default().for_this_host()) {
+        return Some("CONFIG_NF_TABLES_NETDEV");
+    }
+    let answer = Rule::default().advertise(Advertisement { mac: [0; 6], overrides: true });
+    (ipv6 && !knows(&mut socket, NETDEV, answer)).then_some("CONFIG_NFT_FWD_NETDEV")
+}
+
 /// Makes the kernel take all frames that come in by these devices, and by no others. True if it
 /// did not do so already.
-pub(crate) fn keep(socket: &mut Requests, devices: &BTreeSet<&str>) -> Result<bool, Refused> {
+pub(crate) fn keep(socket: &mut Requests, devices: &Devices<'_>) -> Result<bool, Refused> {
     let there = chains(socket)?;
-    let stale = there.iter().filter(|(name, hooked)| !**hooked || !devices.contains(name.as_str()));
+    let stale =
+        there.iter().filter(|(name, hooked)| !**hooked || !devices.contains_key(name.as_str()));
     let stale: Vec<&String> = stale.map(|(name, _)| name).collect();
-    let new: Vec<&&str> = devices.iter().filter(|name| there.get(**name) != Some(&true)).collect();
+    let new: Vec<_> = devices.iter().filter(|(name, _)| there.get(**name) != Some(&true)).collect();
     if stale.is_empty() && new.is_empty() {
         return Ok(false);
     }
@@ -35,7 +63,7 @@ pub(crate) fn keep(socket: &mut Requests, devices: &BTreeSet<&str>) -> Result<bo
     for name in stale {
         batch.add_to(DELCHAIN, 0, NETDEV, |w| w.attr_str(3, name));
     }
-    for name in new {
+    for (name, answer) in new {
         batch.add_to(NEWCHAIN, F_CREATE, NETDEV, |w| {
             w.attr_str(3, name);
             w.nest(4, |w| {
@@ -45,10 +73,13 @@ pub(crate) fn keep(socket: &mut Requests, devices: &BTreeSet<&str>) -> Result<bo
             });
             w.attr_str(7, "filter");
         });
-        batch.add_to(NEWRULE, F_CREATE | F_APPEND, NETDEV, |w| {
-            w.attr_str(2, name);
-            w.nest(4, |w| w.raw(&Rule::default().for_this_host().build()));
-        });
+        let answer = answer.map(|answer| Rule::default().advertise(answer));
+        for rule in answer.into_iter().chain([Rule::default().for_this_host()]) {
+            batch.add_to(NEWRULE, F_CREATE | F_APPEND, NETDEV, |w| {
+                w.attr_str(2, name);
+                w.nest(4, |w| w.raw(&rule.build()));
+            });
+        }
     }
     batch.commit()?;
     Ok(true)

@@ -12,8 +12,8 @@ use weft_netlink::codec::{F_ACK, F_CREATE, Writer, attr, be32};
 use weft_netlink::conntrack::{GET, Name, name, source};
 use weft_netlink::nft::batch::header;
 use weft_netlink::socket::{Refused, Requests};
+use weft_proto::Family;
 
-const IPV4: u8 = 2;
 const TCP: u8 = 6;
 // `IPCTNL_MSG_CT_…`.
 const NEW: u16 = 1 << 8;
@@ -30,11 +30,13 @@ const LIBERAL: u8 = 1 << 3;
 
 /// Frees all such connections to these addresses from their device; how many there are.
 pub(crate) fn free(netfilter: &mut Requests, to: &[IpNet]) -> Result<usize, Refused> {
+    let has = |family: &Family| to.iter().any(|net| Family::of_net(net) == *family);
+    Family::ALL.into_iter().filter(has).map(|family| free_of(netfilter, family, to)).sum()
+}
+
+fn free_of(netfilter: &mut Requests, family: Family, to: &[IpNet]) -> Result<usize, Refused> {
     let mut found = Vec::new();
-    if to.is_empty() {
-        return Ok(0);
-    }
-    let all = |w: &mut Writer| header(w, IPV4, 0);
+    let all = |w: &mut Writer| header(w, family.number(), 0);
     netfilter.dump(GET, all, |_, payload| {
         let body = payload.get(4..).unwrap_or_default();
         let answers = attr(body, 2).and_then(source);
@@ -43,22 +45,22 @@ pub(crate) fn free(netfilter: &mut Requests, to: &[IpNet]) -> Result<usize, Refu
         }
     })?;
     for piece in found.chunks(PIECE) {
-        let batch = replace(netfilter.next_seq(), piece);
+        let batch = replace(netfilter.next_seq(), family, piece);
         netfilter.send(&batch)?;
     }
     Ok(found.len())
 }
 
 /// One request after the other: the shorter a connection is unknown, the better.
-fn replace(seq: u32, piece: &[(Name, Writer)]) -> Writer {
+fn replace(seq: u32, family: Family, piece: &[(Name, Writer)]) -> Writer {
     let mut batch = Writer::default();
     for (old, new) in piece {
         batch.message(DELETE, F_ACK, seq, |w| {
-            header(w, IPV4, 0);
+            header(w, family.number(), 0);
             old.iter().for_each(|(kind, value)| w.attr(*kind, value));
         });
         batch.message(NEW, F_ACK | F_CREATE, seq, |w| {
-            header(w, IPV4, 0);
+            header(w, family.number(), 0);
             w.raw(new.bytes());
         });
     }
@@ -111,9 +113,10 @@ impl<'a> Tuple<'a> {
     fn of(tuple: &'a [u8]) -> Option<Self> {
         let (ip, proto) = (attr(tuple, 1)?, attr(tuple, 2)?);
         let protocol = *attr(proto, 1)?.first()?;
+        let either = |ipv4, ipv6| attr(ip, ipv4).or_else(|| attr(ip, ipv6));
         [TCP, UDP].contains(&protocol).then_some(Self {
             protocol,
-            addresses: [attr(ip, 1)?, attr(ip, 2)?],
+            addresses: [either(1, 3)?, either(2, 4)?],
             ports: [attr(proto, 2)?, attr(proto, 3)?],
         })
     }
@@ -125,7 +128,8 @@ impl<'a> Tuple<'a> {
 
     fn write(self, w: &mut Writer, kind: u16) {
         w.nest(kind, |w| {
-            w.nest(1, |w| (1..).zip(self.addresses).for_each(|(kind, ip)| w.attr(kind, ip)));
+            let first = if is_ipv6(self.addresses[0]) { 3 } else { 1 };
+            w.nest(1, |w| (first..).zip(self.addresses).for_each(|(kind, ip)| w.attr(kind, ip)));
             w.nest(2, |w| {
                 w.attr_u8(1, self.protocol);
                 (2..).zip(self.ports).for_each(|(kind, port)| w.attr(kind, port));
@@ -142,6 +146,11 @@ impl<'a> Tuple<'a> {
     }
 }
 
+/// The kernel has other attributes for those.
+fn is_ipv6(address: &[u8]) -> bool {
+    address.len() == Family::V6.address_len()
+}
+
 /// What an address and a port are changed to.
 struct End<'a> {
     address: &'a [u8],
@@ -151,7 +160,7 @@ struct End<'a> {
 impl End<'_> {
     fn write(&self, w: &mut Writer, kind: u16) {
         w.nest(kind, |w| {
-            w.attr(1, self.address);
+            w.attr(if is_ipv6(self.address) { 4 } else { 1 }, self.address);
             w.nest(3, |w| [1, 2].iter().for_each(|kind| w.attr(*kind, self.port)));
         });
     }

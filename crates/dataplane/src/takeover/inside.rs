@@ -13,11 +13,13 @@ use weft_netlink::devconf::link_header;
 
 const IFLA_ADDRESS: u16 = 1;
 const IFLA_LINK: u16 = 5;
+const IFLA_LINKINFO: u16 = 18;
 /// The namespace of the other end, by the number that this one has for it.
 const IFLA_LINK_NETNSID: u16 = 37;
 const IFLA_TARGET_NETNSID: u16 = 46;
 
-/// The MACs of the pods behind these devices. One that goes at this moment is left out.
+/// The MACs of the pods behind these devices. One that goes at this moment is left out, and one that
+/// is no veth.
 pub fn macs_behind(devices: &BTreeSet<String>) -> Result<BTreeMap<String, Mac>, DataplaneError> {
     aside(|| {
         let mut kernel = open()?;
@@ -27,7 +29,10 @@ pub fn macs_behind(devices: &BTreeSet<String>) -> Result<BTreeMap<String, Mac>, 
             let body = payload.get(16..).unwrap_or_default();
             let number = |kind| attr(body, kind).and_then(|value| u32_at(value, 0));
             let Some(name) = attr(body, IFLA_IFNAME).map(text) else { return };
-            if let (Some(index), Some(netns)) = (number(IFLA_LINK), number(IFLA_LINK_NETNSID)) {
+            let kind = attr(body, IFLA_LINKINFO).and_then(|info| attr(info, 1)).map(text);
+            if kind.as_deref() == Some("veth")
+                && let (Some(index), Some(netns)) = (number(IFLA_LINK), number(IFLA_LINK_NETNSID))
+            {
                 ends.extend(devices.contains(&name).then_some((name, index, netns)));
             }
         });

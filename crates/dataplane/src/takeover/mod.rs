@@ -9,6 +9,8 @@
 //! 1. the node sends straight to the pods' devices, which are still ports;
 //! 2. what pods send to each other's MACs the bridge hands to the node, which routes it;
 //! 3. the ports leave the bridge, one after another.
+//!
+//! Pods that are routed already, as those of Canal, need the first step alone.
 
 mod before;
 mod direct;
@@ -17,7 +19,8 @@ mod hidden;
 mod inside;
 mod rules;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -30,20 +33,24 @@ use super::DataplaneError;
 use super::apply::{Indexes, apply, forwarding};
 use super::cleanup::{aside, cleanup_but_pods, failed, open};
 use super::desired::host_net;
+use super::facts::disable_ipv6;
 use super::model::{Link, Mac, Op, PodRoute};
 use super::netlink::Kernel;
-use super::observe::all_links;
+use super::observe::{all_links, observe};
 use weft_netlink::codec::{F_ACK, F_CREATE, F_REPLACE, Writer};
 use weft_netlink::devconf::{self, link_header};
 use weft_netlink::socket::{Refused, Requests};
 
-pub use before::{Bridge, Predecessor, is_device, is_there, part_by_tunnel, remove_predecessor};
-pub use direct::remove_direct_routes;
+pub use before::{Layout, Predecessor, Wiring, device_names, has_ipsec_for};
+pub use frames::missing_kernel_option;
+use frames::{Devices, answer};
 pub(crate) use frames::{keep, remove};
 pub use inside::macs_behind;
 
 /// The kernel looks at changes of carriers once a second.
 const CARRIER: Duration = Duration::from_millis(1200);
+/// What Calico's plugin gives to the devices of all its pods.
+const CALICO_MAC: Mac = [0xee; 6];
 const IFLA_IFNAME: u16 = 3;
 const IFLA_MASTER: u16 = 10;
 const IFLA_GROUP: u16 = 27;
@@ -51,7 +58,7 @@ const IFLA_GROUP: u16 = 27;
 /// Takes these pods over; the alias of each says where it is now, in its origin. The
 /// first thing the kernel refuses ends it; what was done until then stays, and can be done again.
 pub fn adopt(node_name: &str, pods: &[Alias], before: &Predecessor) -> Result<(), DataplaneError> {
-    aside(|| Mover::open()?.adopt(node_name, pods, before.is_common()))?
+    aside(|| Mover::open()?.adopt(node_name, pods, before))?
 }
 
 /// Leaves the host ports of pods that were taken over to weft's own rules.
@@ -62,14 +69,27 @@ pub fn end_host_ports() -> Result<(), DataplaneError> {
     })?
 }
 
-/// Puts pods back on the bridge they came from.
-pub fn give_back(node_name: &str, pods: &[Alias]) -> Result<(), DataplaneError> {
-    aside(|| Mover::open()?.give_back(node_name, pods))?
+/// Wires pods as they were before.
+pub fn give_back(
+    node_name: &str,
+    pods: &[Alias],
+    before: &Predecessor,
+) -> Result<(), DataplaneError> {
+    aside(|| {
+        let mut mover = Mover::open()?;
+        let there = |pod: &&Alias| mover.indexes.contains_key(&name(pod));
+        let pods: Vec<&Alias> = pods.iter().filter(there).collect();
+        match before.bridge() {
+            Some(bridge) => mover.back_to_bridge(bridge_mac(node_name), &pods, bridge, before),
+            None => mover.back_to_routes(&pods),
+        }
+    })?
 }
 
-/// Removes all of weft's from a node whose pods are on their old bridge again. Pods that weft has made
+/// Removes all of weft's from a node whose pods are wired as before again. Pods that weft has made
 /// keep what they need to be reached by that network.
 pub fn leave() -> Result<(), DataplaneError> {
+    aside(|| Mover::open()?.detach_routes())??;
     cleanup_but_pods().map_err(|all| all.into_iter().next().unwrap_or(DataplaneError::Stopped))
 }
 
@@ -125,36 +145,41 @@ impl Mover {
         self.indexes.get(name).copied().unwrap_or(0)
     }
 
-    /// `common`: their bridge is that of all nodes.
     fn adopt(
         &mut self,
         node_name: &str,
         pods: &[Alias],
-        common: bool,
+        before: &Predecessor,
     ) -> Result<(), DataplaneError> {
-        let bridges: BTreeSet<&str> = pods.iter().filter_map(bridge).collect();
-        let same = bridges.iter().map(|bridge| self.same_mac(bridge));
-        self.send(&same.collect::<Vec<_>>())?;
+        let (bridge, mac) = (before.bridge(), bridge_mac(node_name));
+        self.send(bridge.map(|bridge| self.same_mac(bridge)).as_slice())?;
         for pod in pods {
             self.rename(pod)?;
         }
-        // With a device's MAC its neighbours go, so it changes before there are any.
-        let prepared = pods.iter().map(|pod| self.prepare(&name(pod), bridge_mac(node_name)));
-        self.send(&prepared.collect::<Vec<_>>())?;
         let names: Vec<String> = pods.iter().map(name).collect();
-        let devices = names.iter().map(String::as_str).chain(bridges.iter().copied()).collect();
-        keep(&mut self.nft, &devices).map_err(|e| failed("take frames for other MACs", &e))?;
-        let answer = bridges.iter().map(|bridge| self.answers(bridge, common));
-        self.send(&answer.collect::<Vec<_>>())?;
+        let mut devices = adopted(&self.links, mac);
+        devices.extend(names.iter().zip(pods).map(|(dev, pod)| (dev.as_str(), answer(pod, mac))));
+        devices.append(&mut before.bridge_among(&self.links));
+        take_frames(&mut self.nft, &devices)?;
+        // With a device's MAC its neighbours go, so it changes before there are any.
+        let prepared = names.iter().map(|dev| self.prepare(dev, mac));
+        self.send(&prepared.collect::<Vec<_>>())?;
+        self.send(bridge.map(|bridge| self.answers(bridge, before.is_shared())).as_slice())?;
         // The node's way to each pod, past the bridge.
         let mut ways: Vec<Op> = Vec::new();
         for (pod, dev) in pods.iter().zip(&names) {
+            if pod.addresses.iter().any(IpAddr::is_ipv6) {
+                // A port of a bridge needs none.
+                ways.push(Op::SetSysctl(disable_ipv6(dev), "0".to_owned()));
+            }
             ways.extend(neighbours(pod, dev));
             ways.extend(pod.addresses.iter().map(|ip| {
                 Op::SetPodRoute(host_net(*ip), PodRoute { dev: dev.clone(), src: None })
             }));
         }
-        free(&mut self.nft, &addresses(pods));
+        if bridge.is_some() {
+            free(&mut self.nft, &addresses(pods));
+        }
         self.apply(&ways)?;
         let macs: Vec<Change<'_>> = pods.iter().filter_map(|pod| self.own_mac(pod, true)).collect();
         self.send(&macs)?;
@@ -162,35 +187,31 @@ impl Mover {
         self.send(&left)
     }
 
-    fn give_back(&mut self, node_name: &str, pods: &[Alias]) -> Result<(), DataplaneError> {
-        let there = |pod: &&Alias| self.indexes.contains_key(&name(pod));
-        let pods: Vec<&Alias> = pods.iter().filter(there).collect();
-        for pod in &pods {
-            let (Some(origin), dev) = (&pod.origin, name(pod)) else { continue };
-            let (index, bridge) = (self.index(&dev), self.index(&origin.bridge));
-            let port: Change<'_> = (
-                format!("make {dev} a port of {}", origin.bridge),
-                Box::new(move |w, seq| {
-                    w.message(RTM_SETLINK, F_ACK, seq, |w| {
-                        link_header(w, index, 1, 1);
-                        w.attr_u32(IFLA_MASTER, bridge);
-                        w.attr_u32(IFLA_GROUP, 0);
-                        devconf::write_answers(w, false);
-                    });
-                }),
-            );
-            self.send(&[port])?;
-        }
+    /// `mac` is what the node has had for these pods.
+    fn back_to_bridge(
+        &mut self,
+        mac: Mac,
+        pods: &[&Alias],
+        bridge: &str,
+        before: &Predecessor,
+    ) -> Result<(), DataplaneError> {
+        let master = self.index(bridge);
+        let ports = pods.iter().map(|pod| {
+            self.set_link(&name(pod), "put on its bridge", move |w| {
+                w.attr_u32(IFLA_MASTER, master);
+                w.attr_u32(IFLA_GROUP, 0);
+                devconf::write_answers(w, false);
+            })
+        });
+        self.send(&ports.collect::<Vec<_>>())?;
         // With its first port a bridge gets a carrier, and sends nothing until the kernel has noticed
         // that. Until then the node goes on sending past it.
         std::thread::sleep(CARRIER);
         free(&mut self.nft, &addresses(pods.iter().copied()));
-        for pod in &pods {
+        for pod in pods {
             let (Some(origin), dev) = (&pod.origin, name(pod)) else { continue };
-            if let Some(change) = self.own_mac(pod, false) {
-                // Somebody may have removed it.
-                let _ = self.send(&[change]);
-            }
+            // Somebody may have removed it.
+            let _ = self.send(self.own_mac(pod, false).as_slice());
             let gone = pod.addresses.iter().flat_map(|ip| {
                 [Op::DelPodRoute(host_net(*ip), dev.clone()), Op::DelNeigh(dev.clone(), *ip)]
             });
@@ -198,10 +219,36 @@ impl Mover {
             self.name(&dev, &origin.host_ifname, "")?;
         }
         // Pods know the node, and each other, by the MAC that their devices had meanwhile.
-        let bridges: BTreeSet<&str> = pods.iter().filter_map(|pod| bridge(pod)).collect();
-        let known = bridges.iter().map(|bridge| self.own(bridge, bridge_mac(node_name), true));
-        self.send(&known.collect::<Vec<_>>())?;
-        keep(&mut self.nft, &bridges).map_err(|e| failed("take frames for other MACs", &e))?;
+        self.send(&[self.own(bridge, mac, true)])?;
+        take_frames(&mut self.nft, &before.bridge_among(&self.links))
+    }
+
+    fn back_to_routes(&mut self, pods: &[&Alias]) -> Result<(), DataplaneError> {
+        let mut devices = Devices::new();
+        for pod in pods {
+            let (Some(origin), dev) = (&pod.origin, name(pod)) else { continue };
+            self.send(&[self.set_link(&dev, "restore", |w| {
+                w.attr(1, &CALICO_MAC);
+                w.attr_u32(IFLA_GROUP, 0);
+            })])?;
+            self.name(&dev, &origin.host_ifname, "")?;
+            let index = self.index(&origin.host_ifname);
+            let routes = pod.addresses.iter().map(|ip| direct::route_to_pod(*ip, index));
+            self.send(&routes.collect::<Vec<_>>())?;
+            devices.insert(&origin.host_ifname, answer(pod, CALICO_MAC));
+        }
+        // Pods may know the MAC that their devices had meanwhile.
+        take_frames(&mut self.nft, &devices)
+    }
+
+    /// The kernel deletes a route with the source address that it names, and the node's is about to go.
+    fn detach_routes(&mut self) -> Result<(), DataplaneError> {
+        let seen = observe(&mut self.kernel, || false).map_err(|e| failed("read routes", &e))?;
+        let routes = seen.unwrap_or_default().pod_routes.into_iter();
+        let plain =
+            routes.map(|(net, route)| Op::SetPodRoute(net, PodRoute { src: None, ..route }));
+        // A pod may end at this moment.
+        apply(&mut self.kernel, &mut self.indexes, &plain.collect::<Vec<_>>(), |_, _| {});
         Ok(())
     }
 
@@ -243,64 +290,59 @@ impl Mover {
         Ok(())
     }
 
-    /// Gives a port of a bridge all that a pod's device has, but its independence.
-    fn prepare(&self, dev: &str, mac: Mac) -> Change<'static> {
-        let index = self.index(dev);
-        let change = move |w: &mut Writer, seq: u32| {
-            w.message(RTM_SETLINK, F_ACK, seq, |w| {
-                link_header(w, index, 1, 1);
-                w.attr(1, &mac);
-                devconf::write_answering(w, false);
-            });
-        };
-        (format!("prepare {dev}"), Box::new(change))
-    }
-
-    fn leave(&self, dev: &str) -> Change<'static> {
+    /// A change of a device's attributes; `what` comes before its name in an error.
+    fn set_link(
+        &self,
+        dev: &str,
+        what: &str,
+        attributes: impl Fn(&mut Writer) + 'static,
+    ) -> Change<'static> {
         let index = self.index(dev);
         let change = move |w: &mut Writer, seq: u32| {
             w.message(RTM_SETLINK, F_ACK, seq, |w| {
                 link_header(w, index, 0, 0);
-                w.attr_u32(IFLA_MASTER, 0);
-                w.attr_u32(IFLA_GROUP, POD_GROUP);
+                attributes(w);
             });
         };
-        (format!("take {dev} off its bridge"), Box::new(change))
+        (format!("{what}: {dev}"), Box::new(change))
+    }
+
+    /// Gives a device all that one of a pod has, but its independence of a bridge.
+    fn prepare(&self, dev: &str, mac: Mac) -> Change<'static> {
+        self.set_link(dev, "prepare", move |w| {
+            w.attr(1, &mac);
+            devconf::write_answering(w, false);
+        })
+    }
+
+    fn leave(&self, dev: &str) -> Change<'static> {
+        self.set_link(dev, "take off its bridge", |w| {
+            w.attr_u32(IFLA_MASTER, 0);
+            w.attr_u32(IFLA_GROUP, POD_GROUP);
+        })
     }
 
     /// Without an address that somebody has set, a bridge has that of one of its ports. Its pods know
     /// the one it has now.
     fn same_mac(&self, bridge: &str) -> Change<'static> {
-        let found = self.links.get(bridge);
-        let (index, mac) = found.map_or((0, Mac::default()), |link| (link.index, link.mac));
-        let change = move |w: &mut Writer, seq: u32| {
-            w.message(RTM_SETLINK, F_ACK, seq, |w| {
-                link_header(w, index, 0, 0);
-                w.attr(1, &mac);
-            });
-        };
-        (format!("keep the address of {bridge}"), Box::new(change))
+        let mac = self.links.get(bridge).map(|link| link.mac).unwrap_or_default();
+        self.set_link(bridge, "keep the address", move |w| w.attr(1, &mac))
     }
 
     /// A bridge answers who asks for the MACs of pods that have left it.
-    fn answers(&self, bridge: &str, common: bool) -> Change<'static> {
-        let index = self.index(bridge);
-        let change = move |w: &mut Writer, seq: u32| {
-            w.message(RTM_SETLINK, F_ACK, seq, |w| {
-                link_header(w, index, 0, 0);
-                if common {
-                    devconf::write_answers_for_here(w);
-                } else {
-                    devconf::write_answers(w, true);
-                }
-            });
-        };
-        (format!("let {bridge} answer for pods"), Box::new(change))
+    fn answers(&self, bridge: &str, shared: bool) -> Change<'static> {
+        self.set_link(bridge, "answer for pods", move |w| {
+            if shared {
+                devconf::write_answers_for_here(w);
+            } else {
+                devconf::write_answers(w, true);
+            }
+        })
     }
 
-    /// Makes the bridge take a pod's MAC for the node's own, or ends that.
+    /// Makes a pod's bridge take its MAC for the node's own, or ends that.
     fn own_mac(&self, pod: &Alias, on: bool) -> Option<Change<'static>> {
-        let origin = pod.origin.as_ref()?;
+        let origin = pod.origin.as_ref().filter(|origin| !origin.bridge.is_empty())?;
         Some(self.own(&origin.bridge, origin.mac, on))
     }
 
@@ -345,8 +387,14 @@ fn name(pod: &Alias) -> String {
     host_ifname(&pod.key.container_id, &pod.key.ifname)
 }
 
-fn bridge(pod: &Alias) -> Option<&str> {
-    pod.origin.as_ref().map(|origin| origin.bridge.as_str())
+/// The devices of pods that were taken over. `mac` is the node's.
+pub(crate) fn adopted(links: &BTreeMap<String, Link>, mac: Mac) -> Devices<'_> {
+    let pods = links.iter().filter_map(|(dev, link)| Some((dev.as_str(), link.alias.as_ref()?)));
+    pods.filter(|(_, pod)| pod.origin.is_some()).map(|(dev, pod)| (dev, answer(pod, mac))).collect()
+}
+
+fn take_frames(nft: &mut Requests, devices: &Devices<'_>) -> Result<(), DataplaneError> {
+    keep(nft, devices).map(drop).map_err(|e| failed("take frames for other MACs", &e))
 }
 
 fn neighbours(pod: &Alias, dev: &str) -> Vec<Op> {

@@ -9,9 +9,10 @@ use weft_netlink::nft::batch::{
     Batch, DELCHAIN, DELRULE, DELTABLE, GETCHAIN, GETRULE, gone_is_empty, header, of_table,
 };
 use weft_netlink::socket::{Refused, Requests};
+use weft_proto::Family;
 
-const IPV4: u8 = 2;
-const IPV6: u8 = 10;
+const IPV4: u8 = Family::V4.number();
+const IPV6: u8 = Family::V6.number();
 
 /// Where the plugin `portmap` leads host ports to pods, ahead of weft's rules. The second is for hosts
 /// without iptables.
@@ -30,33 +31,37 @@ struct Agent {
 }
 
 /// Whatever their age.
-const AGENTS: [Agent; 2] = [
+const AGENTS: [Agent; 3] = [
+    Agent { chains: "cali-", remark: b"cali:", bridge: None },
     Agent { chains: "FLANNEL-", remark: b"flanneld ", bridge: None },
     Agent { chains: "WEAVE", remark: b"Weave Net control port", bridge: Some(b"weave") },
 ];
-const IPTABLES: [&str; 3] = ["filter", "nat", "mangle"];
-/// All of these is flannel's.
-const TABLES: [(u8, &str); 2] = [(IPV4, "flannel-ipv4"), (IPV6, "flannel-ipv6")];
+const IPTABLES: [&str; 4] = ["filter", "nat", "mangle", "raw"];
+/// Tables that an agent has for itself.
+const TABLES: [(u8, &str); 4] =
+    [(IPV4, "flannel-ipv4"), (IPV6, "flannel-ipv6"), (IPV4, "calico"), (IPV6, "calico")];
 
 /// Ends the host ports that another network's plugin has made: weft has them for the same pods by now,
 /// and nobody would remove them with their pod. It may have none, or keep them in iptables-legacy.
 pub(super) fn end_host_ports(socket: &mut Requests) {
-    for (table, chain) in HOST_PORTS {
-        let mut batch = Batch::new(socket, table);
-        // Without a number, it is all rules of the chain.
-        batch.add_to(DELRULE, 0, IPV4, |w| w.attr_str(2, chain));
-        let _ = batch.commit();
+    for family in [IPV4, IPV6] {
+        for (table, chain) in HOST_PORTS {
+            let mut batch = Batch::new(socket, table);
+            // Without a number, it is all rules of the chain.
+            batch.add_to(DELRULE, 0, family, |w| w.attr_str(2, chain));
+            let _ = batch.commit();
+        }
     }
 }
 
-/// Hands over the attributes of each rule of a table of IPv4, which need not be there.
+/// Hands over the attributes of each rule of a table, which need not be there.
 fn each_rule(
     socket: &mut Requests,
-    table: &str,
+    (family, table): (u8, &str),
     mut each: impl FnMut(&[u8]),
 ) -> Result<(), Refused> {
     let ask = |w: &mut Writer| {
-        header(w, IPV4, 0);
+        header(w, family, 0);
         w.attr_str(1, table);
     };
     gone_is_empty(socket.dump(GETRULE, ask, |_, payload| {
@@ -69,14 +74,16 @@ fn each_rule(
 pub(super) fn remove_ended_host_ports(socket: &mut Requests) -> Result<(), Refused> {
     let (table, _) = HOST_PORTS[0];
     let mut chains = BTreeSet::new();
-    each_rule(socket, table, |rule| {
-        let chain = attr(rule, 2).map(text);
-        chains.extend(chain.filter(|name| name.starts_with(OF_A_POD)));
-    })?;
-    for chain in &chains {
+    for family in [IPV4, IPV6] {
+        each_rule(socket, (family, table), |rule| {
+            let chain = attr(rule, 2).map(text).filter(|name| name.starts_with(OF_A_POD));
+            chains.extend(chain.map(|name| (family, name)));
+        })?;
+    }
+    for (family, chain) in chains {
         let mut batch = Batch::new(socket, table);
-        batch.add_to(DELRULE, 0, IPV4, |w| w.attr_str(2, chain));
-        batch.add_to(DELCHAIN, 0, IPV4, |w| w.attr_str(3, chain));
+        batch.add_to(DELRULE, 0, family, |w| w.attr_str(2, &chain));
+        batch.add_to(DELCHAIN, 0, family, |w| w.attr_str(3, &chain));
         let _ = batch.commit();
     }
     Ok(())
@@ -87,7 +94,8 @@ pub(super) fn remove_ended_host_ports(socket: &mut Requests) -> Result<(), Refus
 pub(super) fn remove_agents_rules(socket: &mut Requests) -> Result<(), Refused> {
     for agent in &AGENTS {
         for table in IPTABLES {
-            agent.remove_from(socket, table)?;
+            agent.remove_from(socket, IPV4, table)?;
+            agent.remove_from(socket, IPV6, table)?;
         }
     }
     for (family, table) in TABLES {
@@ -99,8 +107,8 @@ pub(super) fn remove_agents_rules(socket: &mut Requests) -> Result<(), Refused> 
 }
 
 impl Agent {
-    fn remove_from(&self, socket: &mut Requests, table: &str) -> Result<(), Refused> {
-        let all = |w: &mut Writer| header(w, IPV4, 0);
+    fn remove_from(&self, socket: &mut Requests, family: u8, table: &str) -> Result<(), Refused> {
+        let all = |w: &mut Writer| header(w, family, 0);
         let own = |name: &String| name.starts_with(self.chains);
         let mut chains = BTreeSet::new();
         gone_is_empty(socket.dump(GETCHAIN, all, |_, payload| {
@@ -108,7 +116,7 @@ impl Agent {
             chains.extend(name.filter(own));
         }))?;
         let mut rules = BTreeSet::new();
-        each_rule(socket, table, |rule| {
+        each_rule(socket, (family, table), |rule| {
             if self.has_made(rule) {
                 let chain = attr(rule, 2).map(text).filter(|name| !own(name));
                 rules.extend(chain.zip(attr(rule, 3).map(<[u8]>::to_vec)));
@@ -119,17 +127,17 @@ impl Agent {
         }
         let mut batch = Batch::new(socket, table);
         for (chain, handle) in &rules {
-            batch.add_to(DELRULE, 0, IPV4, |w| {
+            batch.add_to(DELRULE, 0, family, |w| {
                 w.attr_str(2, chain);
                 w.attr(3, handle);
             });
         }
         // They lead to each other, so none can go before all are empty.
         for chain in &chains {
-            batch.add_to(DELRULE, 0, IPV4, |w| w.attr_str(2, chain));
+            batch.add_to(DELRULE, 0, family, |w| w.attr_str(2, chain));
         }
         for chain in &chains {
-            batch.add_to(DELCHAIN, 0, IPV4, |w| w.attr_str(3, chain));
+            batch.add_to(DELCHAIN, 0, family, |w| w.attr_str(3, chain));
         }
         gone_is_empty(batch.commit())
     }

@@ -10,7 +10,17 @@ use weft_proto::attachment::{AttachmentKey, Origin};
 use weft_testkit::Ns;
 
 fn flannel() -> Predecessor {
-    Predecessor { bridge: "cni0".into(), tunnels: "flannel".into(), subnet_len: Some(24) }
+    let subnets = ["10.244.1.0/24", "fd00:1::/64"].map(|net| net.parse().unwrap()).to_vec();
+    Predecessor { wiring: Wiring::Bridge("cni0".into()), tunnels: "flannel".into(), subnets }
+}
+
+fn canal() -> Predecessor {
+    Predecessor { wiring: Wiring::Routed("cali".into()), ..flannel() }
+}
+
+fn weave() -> Predecessor {
+    let wiring = Wiring::SharedBridge("weave".into());
+    Predecessor { wiring, tunnels: "vethwe-".into(), subnets: Vec::new() }
 }
 
 /// A pod behind a port of `cni0`, and what weft is to know of it.
@@ -44,14 +54,25 @@ fn pod(node: &Ns, name: &str, address: &str) -> (Ns, Alias) {
 #[test]
 fn a_node_without_pods_knows_its_part_by_its_tunnel() {
     let node = Ns::new("part");
-    let part = || node.run(|| part_by_tunnel("flannel")).unwrap();
-    assert_eq!(part(), None);
+    let of = |before: Predecessor| {
+        let found = node.run(|| before.gateways_by_tunnel()).unwrap();
+        found.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
+    };
+    assert_eq!(of(flannel()) + &of(canal()), "");
     node.sh("ip link add eth0 type veth peer name far && ip link set eth0 up && ip link set far up
          ip link add flannel.1 type vxlan id 1 dev eth0 dstport 8472 && ip link set flannel.1 up
          ip addr add 10.244.3.0/32 dev flannel.1");
-    assert_eq!(part(), None, "nobody says how much it is");
+    assert_eq!(of(flannel()), "", "nobody says how much it is");
+    assert_eq!(of(canal()), "10.244.3.1/24", "nobody ever will");
+    node.sh("ip route add blackhole 10.244.3.0/25");
+    assert_eq!(of(canal()), "10.244.3.1/25");
+    node.sh("ip route del 10.244.3.0/25");
     node.sh("ip route add 10.244.1.0/24 via 10.244.1.0 dev flannel.1 onlink");
-    assert_eq!(part(), Some("10.244.3.1/24".parse().unwrap()));
+    assert_eq!(of(flannel()), "10.244.3.1/24");
+    node.sh("ip link add flannel-v6.1 type bridge && ip link set flannel-v6.1 up
+         ip addr add fd00:3:: dev flannel-v6.1 nodad
+         ip route add fd00:1::/64 via fd00:1:: dev flannel-v6.1 onlink");
+    assert_eq!(of(flannel()), "10.244.3.1/24 fd00:3::1/64");
 }
 
 #[test]
@@ -69,7 +90,7 @@ fn host_ports_of_the_old_plugin_end() {
     node.sh("iptables-nft -t nat -N CNI-DN-2
          iptables-nft -t nat -A CNI-DN-2 -p tcp --dport 81 -j DNAT --to 10.9.1.10:81
          iptables-nft -t nat -A CNI-HOSTPORT-DNAT -p tcp --dport 81 -j CNI-DN-2");
-    node.run(|| remove_predecessor(&flannel())).unwrap();
+    node.run(|| flannel().remove()).unwrap();
     let left = node.sh("iptables-nft -t nat -S");
     assert!(!left.contains("CNI-DN-1") && left.contains("-A CNI-DN-2"), "{left}");
 }
@@ -90,9 +111,7 @@ fn a_bridge_of_all_nodes_answers_for_pods_of_this_one_alone() {
         far.name
     ));
     far.sh("ip addr add 10.33.0.1/12 dev eth0 && ip link set eth0 up");
-    let before =
-        Predecessor { bridge: "weave".into(), tunnels: "vethwe-".into(), subnet_len: None };
-    node.run(|| before.answer_for_pods()).unwrap();
+    node.run(|| weave().answer_for_pods()).unwrap();
     let neighbours = far.sh("for ip in 10.32.0.5 10.32.0.70; do ping -c1 -W1 $ip; done; ip neigh");
     assert!(neighbours.contains("10.32.0.5 dev eth0 lladdr"), "{neighbours}");
     assert!(!neighbours.contains("10.32.0.70 dev eth0 lladdr"), "{neighbours}");
@@ -110,16 +129,30 @@ fn who_comes_by_a_node_port_stays_connected() {
         outside.name
     ));
     outside.sh("ip link set eth0 up && ip addr add 192.0.2.2/24 dev eth0");
-    let (inside, pod) = pod(&node, "a", "10.244.1.10");
-    let listener = inside.run(|| TcpListener::bind("10.244.1.10:80")).unwrap();
+    let (inside, mut pod) = pod(&node, "a", "10.244.1.10");
+    node.sh("ip addr add fd00:1::1/64 dev cni0 nodad && ip addr add 2001:db8::1/64 dev eth0 nodad
+         echo 1 >/proc/sys/net/ipv6/conf/all/forwarding
+         ip6tables-nft -t nat -A PREROUTING -p tcp --dport 30080 -j DNAT --to [fd00:1::a]:80
+         ip6tables-nft -t nat -A POSTROUTING -p tcp --dport 80 -j MASQUERADE --random-fully");
+    outside.sh("ip addr add 2001:db8::2/64 dev eth0 nodad");
+    inside.sh("ip addr add fd00:1::a/64 dev eth0 nodad && ip route add default via fd00:1::1");
+    pod.addresses.push("fd00:1::a".parse().unwrap());
+    let listener = inside.run(|| TcpListener::bind("[::]:80")).unwrap();
     let mut all = Vec::new();
     for back in [false, true] {
-        let client = outside.run(|| TcpStream::connect("192.0.2.1:30080")).unwrap();
-        client.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
-        all.push((client, listener.accept().unwrap().0));
+        for port in ["192.0.2.1:30080", "[2001:db8::1]:30080"] {
+            let client = outside.run(|| TcpStream::connect(port)).unwrap();
+            let ends = (client, listener.accept().unwrap().0);
+            for end in [&ends.0, &ends.1] {
+                end.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+            }
+            all.push(ends);
+        }
         let pods = std::slice::from_ref(&pod);
-        node.run(|| if back { give_back("n1", pods) } else { adopt("n1", pods, &flannel()) })
-            .unwrap();
+        node.run(|| {
+            if back { give_back("n1", pods, &flannel()) } else { adopt("n1", pods, &flannel()) }
+        })
+        .unwrap();
         for (client, server) in &mut all {
             client.write_all(b"there").unwrap();
             server.read_exact(&mut [0; 5]).unwrap();
@@ -134,10 +167,12 @@ fn routes_without_a_tunnel_go_too() {
     let node = Ns::new("direct");
     node.sh("ip link add eth0 type veth peer name far && ip link set eth0 up && ip link set far up
          ip addr add 192.0.2.1/24 dev eth0 && ip route add 10.244.2.0/24 via 192.0.2.2
-         ip route add 10.9.0.0/24 via 192.0.2.2");
-    let ranges = ["10.244.0.0/16".parse().unwrap()];
-    node.run(|| remove_direct_routes(&ranges, 24)).unwrap();
-    let left = node.sh("ip route");
+         ip route add 10.9.0.0/24 via 192.0.2.2 && ip addr add 2001:db8::1/64 dev eth0 nodad
+         ip route add fd00:2::/64 via 2001:db8::2 && ip route add blackhole fd00:1::/64");
+    let ranges = ["10.244.0.0/16", "fd00::/16"].map(|net| net.parse().unwrap());
+    node.run(|| flannel().remove_direct_routes(&ranges)).unwrap();
+    let left = node.sh("ip route; ip -6 route");
+    assert!(!left.contains("fd00:") && left.contains("2001:db8::/64"), "{left}");
     assert!(!left.contains("10.244.2.0") && left.contains("10.9.0.0"), "{left}");
 }
 
@@ -145,7 +180,7 @@ fn routes_without_a_tunnel_go_too() {
 fn flannel_leaves_no_rule() {
     let node = Ns::new("rules");
     let before = flannel();
-    node.run(|| remove_predecessor(&before)).unwrap();
+    node.run(|| before.remove()).unwrap();
     // As its agent has them today; the two last are of an old one.
     node.sh("iptables-nft -t filter -N FLANNEL-FWD && iptables-nft -t nat -N FLANNEL-POSTRTG
          iptables-nft -A FORWARD -m comment --comment 'flanneld forward' -j FLANNEL-FWD
@@ -154,9 +189,14 @@ fn flannel_leaves_no_rule() {
          iptables-nft -t nat -A FLANNEL-POSTRTG -s 10.244.0.0/16 -j MASQUERADE
          iptables-nft -A FORWARD -d 10.244.0.0/16 -m comment --comment 'flanneld forward' -j ACCEPT
          iptables-nft -t nat -A POSTROUTING -s 10.1.0.0/16 -m comment --comment other -j MASQUERADE
+         ip6tables-nft -t nat -N FLANNEL-POSTRTG && ip6tables-nft -t nat -A POSTROUTING -j FLANNEL-POSTRTG
+         iptables-nft -t raw -N cali-PREROUTING
+         iptables-nft -t raw -A PREROUTING -m comment --comment cali:6gwbT8clXdHdC1b1 -j cali-PREROUTING
+         iptables-nft -A FORWARD -m comment --comment cali:S93hcgKJrXEqnTfs -j ACCEPT
          nft add table ip flannel-ipv4");
-    node.run(|| remove_predecessor(&before)).unwrap();
-    let left = node.sh("iptables-nft -S; iptables-nft -t nat -S; nft list tables");
+    node.run(|| before.remove()).unwrap();
+    let left = node.sh("iptables-nft -S; iptables-nft -t nat -S; nft list ruleset");
+    assert!(!left.contains("cali"), "{left}");
     assert!(!left.to_lowercase().contains("flannel") && left.contains("--comment other"), "{left}");
 }
 
@@ -178,8 +218,7 @@ fn weave_net_leaves_no_rule() {
         iptables-nft -t nat -A WEAVE ! -s 10.32.0.0/12 -d 10.32.0.0/12 -j MASQUERADE
         iptables-nft -A FORWARD -i weave+ -m comment --comment 'not weave' -j ACCEPT
         iptables-nft -A FORWARD -i eth0 -m comment --comment weave -j ACCEPT");
-    let weave = Predecessor { bridge: "weave".into(), tunnels: "vethwe-".into(), subnet_len: None };
-    node.run(|| remove_predecessor(&weave)).unwrap();
+    node.run(|| weave().remove()).unwrap();
     let left = node.sh("iptables-nft -S; iptables-nft -t nat -S; iptables-nft -t mangle -S");
     let rules: Vec<&str> = left.lines().filter(|line| !line.starts_with("-P")).collect();
     assert!(rules.len() == 2 && rules.iter().all(|rule| rule.contains("--comment")), "{left}");
@@ -214,7 +253,7 @@ fn pods_change_over_and_back_and_hardly_lose_a_packet() {
         said[..at].rsplit(' ').next().unwrap().parse().unwrap()
     };
     let before = flannel();
-    let on_bridge = || node.run(|| before.find()).unwrap().unwrap().ports;
+    let on_bridge = || node.run(|| before.find()).unwrap().devices;
     let macs = node.run(|| macs_behind(&on_bridge())).unwrap();
     let known = |pod: &Alias| pod.origin.as_ref().map(|it| (it.host_ifname.clone(), it.mac));
     assert_eq!(macs, pods.iter().filter_map(known).collect());
@@ -223,7 +262,7 @@ fn pods_change_over_and_back_and_hardly_lose_a_packet() {
             [pinger(&a, "10.244.1.11"), pinger(&b, "10.244.1.10"), pinger(&a, "10.244.1.1")];
         std::thread::sleep(Duration::from_millis(500));
         if back {
-            node.run(|| give_back("n1", &pods)).unwrap();
+            node.run(|| give_back("n1", &pods, &before)).unwrap();
         } else {
             node.run(|| adopt("n1", &pods, &before)).unwrap();
             // Once more finds nothing to do.
@@ -240,6 +279,48 @@ fn pods_change_over_and_back_and_hardly_lose_a_packet() {
         b.sh("ip neigh flush all");
         reach();
     }
-    let none = Predecessor { bridge: "none".into(), ..before };
-    assert!(node.run(|| none.find()).unwrap().is_none());
+    let none = Predecessor { wiring: Wiring::Bridge("none".into()), ..before };
+    assert_eq!(node.run(|| none.find()).unwrap(), Layout::default());
+}
+
+/// As Calico's plugin wires it: its gateway of IPv6 is the link-local address of the node's end.
+#[test]
+fn a_routed_pod_finds_its_gateways_there_and_back() {
+    let (node, inside) = (Ns::new("routed"), Ns::new("pod"));
+    node.sh(&format!(
+        "ip link add cali1 address ee:ee:ee:ee:ee:ee type veth peer name eth0 \
+             address 02:00:00:00:00:0a netns {} && ip link set cali1 up
+         ip link add out type veth peer name far && ip link set out up && ip link set far up
+         ip addr add 192.0.2.1/24 dev out && ip addr add 2001:db8::1/64 dev out nodad
+         ip route add default via 192.0.2.2; echo 1 >/proc/sys/net/ipv4/ip_forward
+         ip route add 10.244.1.10 dev cali1 && ip route add fd00:1::a dev cali1",
+        inside.name
+    ));
+    inside.sh("ip link set eth0 up && ip addr add 10.244.1.10 dev eth0
+         ip addr add fd00:1::a dev eth0 nodad && ip route add 169.254.1.1 dev eth0
+         ip route add default via 169.254.1.1
+         ip route add default via fe80::ecee:eeff:feee:eeee dev eth0");
+    let origin =
+        Origin { host_ifname: "cali1".into(), bridge: String::new(), mac: [2, 0, 0, 0, 0, 10] };
+    let pods = [Alias {
+        key: AttachmentKey { container_id: "c1".into(), ifname: "eth0".into() },
+        addresses: ["10.244.1.10", "fd00:1::a"].map(|ip| ip.parse().unwrap()).to_vec(),
+        pod: None,
+        uid: None,
+        origin: Some(origin),
+    }];
+    for back in [false, true] {
+        let change = if back { give_back } else { adopt };
+        node.run(|| change("n1", &pods, &canal())).unwrap();
+        assert_eq!(node.run(|| canal().find()).unwrap().devices.len(), usize::from(back));
+        // First by the MACs that it knows.
+        for forget in ["true", "ip neigh flush all"] {
+            inside.sh(&format!("{forget} && ping -c1 -W5 192.0.2.1 && ping -c1 -W5 2001:db8::1"));
+        }
+    }
+}
+
+#[test]
+fn this_kernel_has_what_adopted_pods_need() {
+    assert_eq!(Ns::new("options").run(|| missing_kernel_option(true)), None);
 }

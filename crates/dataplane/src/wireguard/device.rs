@@ -111,6 +111,11 @@ impl WireGuard {
 }
 
 /// `struct genlmsghdr`, and whom it is about.
+/// The kernel has WireGuard. To ask loads its module.
+pub fn is_available() -> bool {
+    WireGuard::open([0; 32]).is_ok_and(|mut wireguard| wireguard.family().is_ok())
+}
+
 fn header(w: &mut Writer, command: u8) {
     w.raw(&[command, 1, 0, 0]);
     w.attr_str(DEVICE_NAME, WIREGUARD);

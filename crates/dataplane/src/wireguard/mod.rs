@@ -27,5 +27,6 @@ mod quiet;
 #[cfg(test)]
 mod tests;
 
+pub use device::is_available;
 pub use driver::{Told, WireGuardDriver, WireGuardHandle, remove};
 pub use plan::{Config, Peer, Wanted};

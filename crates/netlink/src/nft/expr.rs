@@ -34,8 +34,8 @@ const ESTABLISHED_OR_RELATED: u32 = 2 | 4;
 const INVALID: u32 = 1;
 const NEW: u32 = 1 << 3;
 const UNTRACKED: u32 = 1 << 6;
-const BASE_NETWORK: u32 = 1;
-const BASE_TRANSPORT: u32 = 2;
+pub(super) const BASE_NETWORK: u32 = 1;
+pub(super) const BASE_TRANSPORT: u32 = 2;
 const SOURCE: u32 = 1;
 const DESTINATION: u32 = 2;
 const RTN_LOCAL: u32 = 2;
@@ -70,14 +70,14 @@ impl Rule {
         self
     }
 
-    fn meta(self, key: u32, reg: u32) -> Self {
+    pub(super) fn meta(self, key: u32, reg: u32) -> Self {
         self.expr("meta", |w| {
             w.attr_be32(1, reg);
             w.attr_be32(2, key);
         })
     }
 
-    fn payload(self, base: u32, offset: u32, len: u32, reg: u32) -> Self {
+    pub(super) fn payload(self, base: u32, offset: u32, len: u32, reg: u32) -> Self {
         self.expr("payload", |w| {
             w.attr_be32(1, reg);
             w.attr_be32(2, base);
@@ -86,7 +86,7 @@ impl Rule {
         })
     }
 
-    fn equals(self, reg: u32, value: &[u8]) -> Self {
+    pub(super) fn equals(self, reg: u32, value: &[u8]) -> Self {
         self.compare(reg, EQ, value)
     }
 

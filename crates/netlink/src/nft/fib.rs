@@ -4,7 +4,9 @@
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::batch::{Batch, DELTABLE, NEWCHAIN, NEWRULE, NEWTABLE, new_chain};
+use nix::libc::{ENOENT, EOPNOTSUPP};
+
+use super::batch::{Batch, DELTABLE, INET, NEWCHAIN, NEWRULE, NEWTABLE, new_chain};
 use super::expr::Rule;
 use crate::codec::{F_APPEND, F_CREATE};
 use crate::socket::Requests;
@@ -27,23 +29,24 @@ pub fn is_missing() -> bool {
 
 /// To be called when the kernel has refused a rule set because it lacks something.
 pub fn look(socket: &mut Requests) {
-    if !is_missing() && !knows(socket, Rule::default().fib_source_local()) {
+    if !is_missing() && !knows(socket, INET, Rule::default().fib_source_local()) {
         tracing::info!("this kernel has no nftables expression `fib`: other rules do instead");
         MISSING.store(true, Ordering::Relaxed);
     }
 }
 
-/// The kernel takes such a rule.
-fn knows(socket: &mut Requests, rule: Rule) -> bool {
+/// The kernel takes such a rule in a table of this family.
+pub fn knows(socket: &mut Requests, family: u8, rule: Rule) -> bool {
     let mut batch = Batch::new(socket, TABLE);
-    batch.add(NEWTABLE, F_CREATE, |_| {});
-    batch.add(NEWCHAIN, F_CREATE, |w| new_chain(w, "rules", None));
-    batch.add(NEWRULE, F_CREATE | F_APPEND, |w| {
+    batch.add_to(NEWTABLE, F_CREATE, family, |_| {});
+    batch.add_to(NEWCHAIN, F_CREATE, family, |w| new_chain(w, "rules", None));
+    batch.add_to(NEWRULE, F_CREATE | F_APPEND, family, |w| {
         w.attr_str(2, "rules");
         w.nest(4, |w| w.raw(&rule.build()));
     });
-    batch.add(DELTABLE, 0, |_| {});
-    batch.commit().map_or_else(|why| why.errno != nix::libc::ENOENT, |()| true)
+    batch.add_to(DELTABLE, 0, family, |_| {});
+    // The first for an expression, the second for a family.
+    batch.commit().map_or_else(|why| ![ENOENT, EOPNOTSUPP].contains(&why.errno), |()| true)
 }
 
 #[cfg(test)]
@@ -59,9 +62,9 @@ mod tests {
         let ns = Ns::new("fib");
         ns.run(|| {
             let mut socket = Requests::open(NETLINK_NETFILTER).unwrap();
-            assert!(knows(&mut socket, Rule::default().fib_source_local()));
+            assert!(knows(&mut socket, INET, Rule::default().fib_source_local()));
             // What it needs is not there.
-            assert!(!knows(&mut socket, Rule::default().lookup("nowhere", REG, None)));
+            assert!(!knows(&mut socket, INET, Rule::default().lookup("nowhere", REG, None)));
         });
         assert_eq!(ns.sh("nft list ruleset"), "");
     }

@@ -4,4 +4,5 @@ pub mod batch;
 pub mod expr;
 pub mod fib;
 pub mod nat;
+pub mod ndp;
 pub mod types;

@@ -1,0 +1,93 @@
+//! The files of the plugin `host-local`, which gives out the addresses of flannel and Canal: one for each
+//! address in use, with its container. Beside them, flannel's plugin keeps one for each container, and
+//! frees no address without it.
+
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use weft_config::Config;
+use weft_proto::attachment::Alias;
+
+use super::Record;
+use super::cache::{self, Attached};
+
+/// Frees the addresses of pods that have ended while they were weft's, and takes those of pods that weft
+/// has made. `pods` are all that live.
+pub(super) fn hand_back(config: &Config, record: &Record, pods: &[Alias]) -> Result<()> {
+    let root = &config.cni_cache_dir;
+    let Some(dir) = reservations(root, &record.name) else { return Ok(()) };
+    let write = || {
+        fs::create_dir_all(&dir)?;
+        let lock = File::options().create(true).append(true).open(dir.join("lock"))?;
+        lock.lock()?;
+        for pod in pods.iter().filter(|pod| pod.origin.is_none()) {
+            copy_delegation(root, &pod.key.container_id)?;
+            for address in &pod.addresses {
+                let holder = format!("{}\r\n{}", pod.key.container_id, pod.key.ifname);
+                fs::write(dir.join(address.to_string()), holder)?;
+            }
+        }
+        for ended in cached(root, &record.name) {
+            if pods.iter().any(|pod| pod.key == ended.key) {
+                continue;
+            }
+            for file in ended.addresses.iter().map(|address| dir.join(address.to_string())) {
+                // Another pod may have the address by now.
+                let holder = fs::read_to_string(&file).unwrap_or_default();
+                if holder.lines().next() == Some(&ended.key.container_id) {
+                    fs::remove_file(file)?;
+                }
+            }
+            forget(root, &ended);
+        }
+        std::io::Result::Ok(())
+    };
+    write().with_context(|| format!("cannot write to {}", dir.display()))
+}
+
+/// Removes all that plugins and runtimes have noted of the network. CRI-O would go on calling its plugin
+/// for the pods that it has made, and that may be gone, or have lost its rights.
+pub(super) fn remove(config: &Config, record: &Record) {
+    let root = &config.cni_cache_dir;
+    cached(root, &record.name).for_each(|pod| forget(root, &pod));
+    if let Some(dir) = reservations(root, &record.name) {
+        let _ = fs::remove_dir_all(dir);
+    }
+}
+
+/// Nothing if this is no name of a network.
+fn reservations(root: &Path, network: &str) -> Option<PathBuf> {
+    is_name(network).then(|| root.join("networks").join(network))
+}
+
+/// As the specification of CNI has it for networks and containers: it leads to no other directory.
+fn is_name(name: &str) -> bool {
+    name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
+}
+
+fn cached(root: &Path, network: &str) -> impl Iterator<Item = Attached> {
+    let all = cache::read(root).unwrap_or_default().into_iter();
+    all.filter(move |pod| pod.network == network && is_name(&pod.key.container_id))
+}
+
+fn forget(root: &Path, pod: &Attached) {
+    let _ = fs::remove_file(root.join("flannel").join(&pod.key.container_id));
+    let _ = fs::remove_file(&pod.file);
+}
+
+/// What flannel's plugin notes is the same for all containers of a node.
+fn copy_delegation(root: &Path, container: &str) -> std::io::Result<()> {
+    let dir = root.join("flannel");
+    let other = match fs::read_dir(&dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        files => files?.flatten().next(),
+    };
+    let own = dir.join(container);
+    match other {
+        Some(other) if is_name(container) && !own.exists() => fs::copy(other.path(), own).map(drop),
+        _ => Ok(()),
+    }
+}
