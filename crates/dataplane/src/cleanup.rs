@@ -75,7 +75,14 @@ pub(crate) fn open() -> Result<Kernel, DataplaneError> {
 /// On a thread that belongs to no async runtime, as the caller's may; a new
 /// thread stays in the network namespace of its maker.
 pub(crate) fn aside<R: Send>(f: impl FnOnce() -> R + Send) -> Result<R, DataplaneError> {
-    std::thread::scope(|scope| scope.spawn(f).join()).map_err(|_| DataplaneError::Stopped)
+    let mut result = None;
+    on_a_thread(Box::new(|| result = Some(f())));
+    result.ok_or(DataplaneError::Stopped)
+}
+
+/// Not generic: the code that starts a thread is large.
+fn on_a_thread(work: Box<dyn FnOnce() + Send + '_>) {
+    let _ = std::thread::scope(|scope| scope.spawn(work).join());
 }
 
 fn remove_rules() -> Result<(), DataplaneError> {

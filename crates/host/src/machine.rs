@@ -4,6 +4,7 @@
 //! a simulator can answer from its seed. It does so for one thread; everywhere else, and without one,
 //! the answers are the system's own.
 
+use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::path::Path;
@@ -174,6 +175,14 @@ where
     T: Send + 'static,
     F: FnOnce() -> T + Send + 'static,
 {
+    // tokio's code for a task takes some kilobytes for each type of work and of result.
+    let result = run_blocking(Box::new(move || Box::new(work()))).await?;
+    Ok(*result.downcast().unwrap_or_else(|_| unreachable!("the work has returned this type")))
+}
+
+type AnyResult = Box<dyn Any + Send>;
+
+async fn run_blocking(work: Box<dyn FnOnce() -> AnyResult + Send>) -> Result<AnyResult, JoinError> {
     let Some(process) = process() else { return tokio::task::spawn_blocking(work).await };
     let delay = process.disk_delay();
     if delay.is_zero() {
