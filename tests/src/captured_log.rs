@@ -8,7 +8,7 @@ const FILE: &str = "weft-faults.md";
 
 /// Prints `broken → held → repair`, and appends it as a row of a table to
 /// `target/weft-faults.md`: what `docs/faults.md` is written from.
-pub fn told(broken: &str, held: &str, repair: &str) {
+pub fn record_fault(broken: &str, held: &str, repair: &str) {
     let test = std::thread::current().name().unwrap_or("?").to_owned();
     println!("{broken} → {held} → {repair}");
     let own = std::env::current_exe().unwrap_or_default();

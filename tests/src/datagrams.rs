@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow};
 use nix::sys::socket::{setsockopt, sockopt};
 
-use crate::pinger::Tally;
+use crate::pinger::PingStats;
 use crate::pod::Pod;
 
 /// How long a receiver waits before it looks whether it shall stop.
@@ -97,12 +97,12 @@ impl Datagrams {
     }
 
     /// Stops, and counts.
-    pub fn stop(self) -> Result<Tally> {
+    pub fn stop(self) -> Result<PingStats> {
         self.stop.store(true, Ordering::Relaxed);
         let sent = self.sender.join().map_err(|_| anyhow!("the sender panicked"))?;
         let seen = self.receiver.join().map_err(|_| anyhow!("the receiver panicked"))??;
         self.echo.join().map_err(|_| anyhow!("the echo panicked"))??;
         let lost = (0..sent).filter(|number| seen.get(*number) != Some(&true)).collect();
-        Ok(Tally { sent, lost })
+        Ok(PingStats { sent, lost })
     }
 }

@@ -13,14 +13,14 @@ use crate::pod::Pod;
 
 /// What became of the requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Tally {
+pub struct PingStats {
     /// Requests sent.
     pub sent: usize,
     /// Sequence numbers (counted from 0) without a reply.
     pub lost: Vec<usize>,
 }
 
-impl Tally {
+impl PingStats {
     /// Most requests in a row without a reply.
     pub fn longest_gap(&self) -> usize {
         self.lost.chunk_by(|a, b| a + 1 == *b).map(<[usize]>::len).max().unwrap_or(0)
@@ -81,12 +81,12 @@ impl Pinger {
     }
 
     /// Stops, and counts.
-    pub fn stop(self) -> Result<Tally> {
+    pub fn stop(self) -> Result<PingStats> {
         drop(self.wanted);
         let sent = self.sender.join().map_err(|_| anyhow!("the sender panicked"))??;
         let seen = self.receiver.join().map_err(|_| anyhow!("the receiver panicked"))??;
         let lost = (0..sent).filter(|sequence| !seen[*sequence]).collect();
-        Ok(Tally { sent, lost })
+        Ok(PingStats { sent, lost })
     }
 }
 
@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn the_longest_gap_is_in_a_row() {
-        let gap = |lost: &[usize]| Tally { sent: 99, lost: lost.to_vec() }.longest_gap();
+        let gap = |lost: &[usize]| PingStats { sent: 99, lost: lost.to_vec() }.longest_gap();
         assert_eq!((gap(&[]), gap(&[3]), gap(&[1, 2, 5, 6, 7, 9])), (0, 1, 3));
     }
 }

@@ -4,9 +4,9 @@ use crate::env;
 
 /// A small generator (SplitMix64).
 #[derive(Debug, Clone)]
-pub struct Dice(u64);
+pub struct SeededRng(u64);
 
-impl Dice {
+impl SeededRng {
     /// Seeded by `WEFT_SEED`, else by chance. Prints the seed.
     pub fn new(test: &str) -> Self {
         let seed = env::number("WEFT_SEED").unwrap_or_else(|| {

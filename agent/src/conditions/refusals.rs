@@ -23,7 +23,7 @@ const SEEN: Duration = Duration::from_secs(60);
 
 /// Whose fault a refusal is, the most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Whose {
+enum Culprit {
     /// Another node does not let this one in, and may be right.
     Ours,
     /// This node does not let another one in, and may be wrong.
@@ -52,19 +52,21 @@ pub(crate) fn conditions(
     decides: bool,
     copied: bool,
 ) -> Vec<Condition> {
-    let mut all: Vec<(Whose, &Refusal)> = lasting(refusals)
+    let mut all: Vec<(Culprit, &Refusal)> = lasting(refusals)
         .filter(|r| !(copied && r.code == Failure::CLONE && !r.by_us))
-        .map(|r| (whose(r, here, decides), r))
-        .filter(|(whose, r)| r.last.elapsed() <= if *whose == Whose::Theirs { SEEN } else { HEARD })
+        .map(|r| (culprit(r, here, decides), r))
+        .filter(|(culprit, r)| {
+            r.last.elapsed() <= if *culprit == Culprit::Theirs { SEEN } else { HEARD }
+        })
         .collect();
     // What this node has found out by itself says more than what it was told.
-    all.sort_by_key(|(whose, r)| (*whose, !r.by_us));
+    all.sort_by_key(|(culprit, r)| (*culprit, !r.by_us));
     let mut named: BTreeMap<IpAddr, u16> = BTreeMap::new();
-    let mut groups: BTreeMap<(Whose, u16), Vec<&Refusal>> = BTreeMap::new();
-    for (whose, refusal) in all {
+    let mut groups: BTreeMap<(Culprit, u16), Vec<&Refusal>> = BTreeMap::new();
+    for (culprit, refusal) in all {
         // Both ends refuse each other, mostly.
         if named.insert(refusal.address.ip(), refusal.code) != Some(refusal.code) {
-            groups.entry((whose, refusal.code)).or_default().push(refusal);
+            groups.entry((culprit, refusal.code)).or_default().push(refusal);
         }
     }
     // This node tells who has no key from who has another; who refuses it says only that they differ.
@@ -73,18 +75,18 @@ pub(crate) fn conditions(
         refusals.iter().any(|r| r.keyless && Some(r.address.ip()) == at)
     };
     let each = groups.into_iter();
-    each.filter_map(|((whose, _), group)| told(whose, &group, keyless(&group), here)).collect()
+    each.filter_map(|((culprit, _), group)| told(culprit, &group, keyless(&group), here)).collect()
 }
 
-fn whose(refusal: &Refusal, here: &Here<'_>, decides: bool) -> Whose {
+fn culprit(refusal: &Refusal, here: &Here<'_>, decides: bool) -> Culprit {
     // A node that has founded a cluster by itself, beside that of its peers, has a quorum as well.
     let called = refusal.by_us && refusal.code != Failure::CLUSTER;
     if !(here.joined && decides && (here.members > 1 || called)) {
-        return if refusal.by_us { Whose::Unknown } else { Whose::Ours };
+        return if refusal.by_us { Culprit::Unknown } else { Culprit::Ours };
     }
     match member(refusal, here) {
-        Some(_) => Whose::Members,
-        None => Whose::Theirs,
+        Some(_) => Culprit::Members,
+        None => Culprit::Theirs,
     }
 }
 
@@ -93,29 +95,29 @@ fn member(refusal: &Refusal, here: &Here<'_>) -> Option<String> {
     refusal.node.filter(|_| refusal.code != Failure::CLONE).and_then(here.member)
 }
 
-fn told(whose: Whose, group: &[&Refusal], keyless: bool, here: &Here<'_>) -> Option<Condition> {
+fn told(culprit: Culprit, group: &[&Refusal], keyless: bool, here: &Here<'_>) -> Option<Condition> {
     let first = group.first()?;
     let names: Vec<String> = group.iter().map(|refusal| name(refusal, here)).collect();
-    let about: Vec<String> = match whose {
-        Whose::Members => names.clone(),
+    let about: Vec<String> = match culprit {
+        Culprit::Members => names.clone(),
         _ => group.iter().map(|refusal| refusal.address.ip().to_string()).collect(),
     };
     let names = first_of(names.iter(), NAMED);
     let why = why(first, keyless, here);
-    let (health, reason, message) = match whose {
-        Whose::Ours => {
+    let (health, reason, message) = match culprit {
+        Culprit::Ours => {
             let health = if here.joined { Health::Degraded } else { Health::Broken };
             (health, Reason::RefusedByPeer, format!("{names} refused this node: {why}"))
         }
-        Whose::Unknown => {
+        Culprit::Unknown => {
             (Health::Degraded, Reason::PeerRefused, format!("this node refused {names}: {why}"))
         }
-        Whose::Members => (
+        Culprit::Members => (
             Health::Degraded,
             Reason::PeerRefused,
             format!("{names} of this cluster cannot talk to the other nodes: {why}"),
         ),
-        Whose::Theirs => {
+        Culprit::Theirs => {
             let tried = match (first.code, keyless) {
                 (Failure::WRONG_KEY, true) => "tried to join without a cluster key".to_owned(),
                 (Failure::WRONG_KEY, false) => "tried to join with another cluster key".to_owned(),
@@ -124,7 +126,7 @@ fn told(whose: Whose, group: &[&Refusal], keyless: bool, here: &Here<'_>) -> Opt
             (Health::Ok, Reason::PeerRefused, format!("{names} {tried}"))
         }
     };
-    Some(Condition::new(health, reason, message, hint(whose, first, here)).about(about))
+    Some(Condition::new(health, reason, message, hint(culprit, first, here)).about(about))
 }
 
 /// A machine as people know it. What a stranger calls itself may be the name of a node that is well.
@@ -153,36 +155,36 @@ fn why(refusal: &Refusal, keyless: bool, here: &Here<'_>) -> String {
     format!("the cluster key differs{}", own.unwrap_or_default())
 }
 
-fn hint(whose: Whose, first: &Refusal, here: &Here<'_>) -> String {
+fn hint(culprit: Culprit, first: &Refusal, here: &Here<'_>) -> String {
     let key = "`agent config` on each node shows the fingerprint of its key";
     let secret = "on Kubernetes set no PASSWORD at all: the agents share the Secret `weft`";
-    match (whose, first.code) {
-        (Whose::Ours | Whose::Unknown, Failure::WRONG_KEY) if here.joined => format!(
+    match (culprit, first.code) {
+        (Culprit::Ours | Culprit::Unknown, Failure::WRONG_KEY) if here.joined => format!(
             "{key}: where it is not that of most nodes, set their PASSWORD (or PASSWORD_FILE), and \
              restart the agent; {secret}"
         ),
-        (Whose::Ours | Whose::Unknown, Failure::WRONG_KEY) => format!(
+        (Culprit::Ours | Culprit::Unknown, Failure::WRONG_KEY) => format!(
             "set the cluster's PASSWORD (or PASSWORD_FILE) on this node, and restart its agent; \
              {secret}; {key}"
         ),
-        (Whose::Ours | Whose::Unknown, Failure::RANGE) => {
+        (Culprit::Ours | Culprit::Unknown, Failure::RANGE) => {
             "set IPALLOC_RANGE on this node to what the message says, and restart its agent"
                 .to_owned()
         }
-        (Whose::Ours | Whose::Unknown, Failure::NAME) => {
+        (Culprit::Ours | Culprit::Unknown, Failure::NAME) => {
             "if this node is in the place of a former one of that name, wait a minute: it is let in \
              once that one counts as dead. Else give it another NODE_NAME, and restart its agent"
                 .to_owned()
         }
-        (Whose::Ours | Whose::Unknown, Failure::CLUSTER) => {
+        (Culprit::Ours | Culprit::Unknown, Failure::CLUSTER) => {
             "if the two are to stay apart, take that address out of KUBE_PEERS. If this node is to \
              change over: delete its pods, stop its agent, empty its STATE_DIR, and start the agent"
                 .to_owned()
         }
-        (Whose::Ours | Whose::Unknown, _) => {
+        (Culprit::Ours | Culprit::Unknown, _) => {
             "the message says what to correct; then restart the agent of that node".to_owned()
         }
-        (Whose::Members, Failure::WRONG_KEY) => {
+        (Culprit::Members, Failure::WRONG_KEY) => {
             let own = here.fingerprint.as_ref();
             let own = own.map(|own| format!(", here it is {own}")).unwrap_or_default();
             format!(
@@ -190,21 +192,21 @@ fn hint(whose: Whose, first: &Refusal, here: &Here<'_>) -> String {
                  its agent; `agent config` there shows the fingerprint of its key{own}"
             )
         }
-        (Whose::Members, _) => {
+        (Culprit::Members, _) => {
             "correct that node as the message says, and restart its agent; change nothing on this one"
                 .to_owned()
         }
-        (Whose::Theirs, Failure::CLONE) => {
+        (Culprit::Theirs, Failure::CLONE) => {
             "nothing is wrong here. Find that machine, and stop it; or empty its STATE_DIR, and start \
              it under its own NODE_NAME. It gives out no addresses meanwhile"
                 .to_owned()
         }
-        (Whose::Theirs, Failure::CLUSTER) => {
+        (Culprit::Theirs, Failure::CLUSTER) => {
             "nothing is wrong here. If the two clusters are to stay apart, take that address out of \
              KUBE_PEERS"
                 .to_owned()
         }
-        (Whose::Theirs, Failure::WRONG_KEY) => {
+        (Culprit::Theirs, Failure::WRONG_KEY) => {
             let own = here.fingerprint.as_ref();
             let own = own.map(|own| format!(", this cluster's is {own}")).unwrap_or_default();
             format!(
@@ -214,7 +216,7 @@ fn hint(whose: Whose, first: &Refusal, here: &Here<'_>) -> String {
                 here.port
             )
         }
-        (Whose::Theirs, _) => format!(
+        (Culprit::Theirs, _) => format!(
             "nothing is wrong here. If that machine is to be a node, correct it as the message says; \
              if it is not yours, close UDP {} to it",
             here.port

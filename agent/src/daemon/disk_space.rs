@@ -28,7 +28,7 @@ const FILES: u64 = 100;
 
 /// What a file system says of itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Room {
+struct DiskUsage {
     /// Bytes that root can still write.
     bytes: u64,
     /// Files that can still be made; `None` where there is no limit.
@@ -36,7 +36,7 @@ struct Room {
     read_only: bool,
 }
 
-impl Room {
+impl DiskUsage {
     fn of(dir: &Path) -> Option<Self> {
         let told = statvfs(dir).ok()?;
         Some(Self {
@@ -61,7 +61,7 @@ fn try_room(dir: &Path, bytes: usize) -> io::Result<()> {
 }
 
 /// Why a directory takes no files, and which command shows it.
-fn trouble(dir: &Path, error: &io::Error, room: Option<Room>) -> (String, String) {
+fn trouble(dir: &Path, error: &io::Error, room: Option<DiskUsage>) -> (String, String) {
     let dir = dir.display();
     let full = [Errno::ENOSPC, Errno::EDQUOT].map(|errno| Some(errno as i32));
     if !full.contains(&error.raw_os_error()) {
@@ -80,7 +80,7 @@ fn trouble(dir: &Path, error: &io::Error, room: Option<Room>) -> (String, String
 /// RUN_DIR is in memory, so each look tries to write.
 pub(crate) fn run_dir(dir: &Path) -> Option<Condition> {
     let error = try_room(dir, RUN).err()?;
-    let (why, remedy) = trouble(dir, &error, Room::of(dir));
+    let (why, remedy) = trouble(dir, &error, DiskUsage::of(dir));
     Some(Condition::new(
         Health::Degraded,
         Reason::RunDirUnwritable,
@@ -97,13 +97,13 @@ struct State {
 }
 
 impl State {
-    fn is_due(&self, room: Option<Room>, now: Instant) -> bool {
+    fn is_due(&self, room: Option<DiskUsage>, now: Instant) -> bool {
         let long_ago = self.tried.is_none_or(|at| now.saturating_duration_since(at) >= TRY);
         long_ago || self.trouble.is_some() || !room.is_some_and(|room| room.is_plenty())
     }
 
     fn look(&mut self, dir: &Path, now: Instant) {
-        let room = Room::of(dir);
+        let room = DiskUsage::of(dir);
         if self.is_due(room, now) {
             self.tried = Some(now);
             self.trouble = try_room(dir, STATE).err().map(|error| trouble(dir, &error, room));
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
     use weft_testkit::TempDir;
 
-    const ROOM: Room = Room { bytes: PLENTY, files: Some(FILES), read_only: false };
+    const ROOM: DiskUsage = DiskUsage { bytes: PLENTY, files: Some(FILES), read_only: false };
 
     #[test]
     fn a_disk_with_room_is_left_alone() {
@@ -161,13 +161,13 @@ mod tests {
         assert!(tried(Some(Default::default())).is_due(Some(ROOM), soon), "is it over?");
         for room in [
             None,
-            Some(Room { bytes: PLENTY - 1, ..ROOM }),
-            Some(Room { files: Some(FILES - 1), ..ROOM }),
-            Some(Room { read_only: true, ..ROOM }),
+            Some(DiskUsage { bytes: PLENTY - 1, ..ROOM }),
+            Some(DiskUsage { files: Some(FILES - 1), ..ROOM }),
+            Some(DiskUsage { read_only: true, ..ROOM }),
         ] {
             assert!(tried(None).is_due(room, soon), "{room:?}");
         }
-        let btrfs = Room { files: None, ..ROOM };
+        let btrfs = DiskUsage { files: None, ..ROOM };
         assert!(!tried(None).is_due(Some(btrfs), soon));
     }
 
@@ -178,7 +178,7 @@ mod tests {
         state.look(&dir, Instant::now());
         assert_eq!(state.condition(), None);
         assert_eq!((run_dir(&dir), fs::read_dir(&*dir).unwrap().count()), (None, 0));
-        assert!(Room::of(&dir).is_some());
+        assert!(DiskUsage::of(&dir).is_some());
         // As with a directory that another user has: root may still do it.
         fs::set_permissions(&*dir, fs::Permissions::from_mode(0o500)).unwrap();
         state.look(&dir, Instant::now() + TRY);
@@ -192,7 +192,7 @@ mod tests {
         let (why, remedy) = told(Errno::ENOSPC, ROOM);
         assert!(why.contains("disk is full"), "{why}");
         assert!(remedy.ends_with("`df -h /var/lib/weft`"), "{remedy}");
-        let (_, remedy) = told(Errno::ENOSPC, Room { files: Some(0), ..ROOM });
+        let (_, remedy) = told(Errno::ENOSPC, DiskUsage { files: Some(0), ..ROOM });
         assert!(remedy.ends_with("`df -i /var/lib/weft`"), "{remedy}");
         let (why, remedy) = told(Errno::EROFS, ROOM);
         assert!(why.contains("Read-only") && remedy.contains("findmnt"), "{why}; {remedy}");

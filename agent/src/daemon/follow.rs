@@ -1,28 +1,20 @@
-//! The daemon's standing work: following the ledger and the mesh, telling the
-//! others, serving HTTP, installing the CNI files.
+//! Follows the ledger, the mesh and the leases, and tells the data plane what follows from them.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
-use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use weft_host::machine;
 use weft_ipam::ledger::Ledger;
-use weft_proto::api::{Condition, Health, Reason};
-use weft_proto::cni::{ConflistOptions, conflist};
+use weft_proto::api::Reason;
 
 use super::start::ignored;
-use super::{App, intent, listeners};
-use crate::api;
-use crate::api::backend::Backend;
+use super::{App, intent};
 use crate::daemon::disk_space::state_dir_unwritable;
 use crate::nodes::peers::{PeerBook, departed};
-use crate::pods::cni;
-use crate::takeover::{makes_pods, set_aside};
 use weft_cluster::leases::next_change;
-use weft_host::{lock, machine, rate_limit};
+use weft_host::{lock, rate_limit};
 use weft_mesh::net::{MeshView, PeerNet};
 
 /// Pause between two looks at the members: in a large cluster some record changes all the time,
@@ -43,7 +35,7 @@ pub(crate) fn write_pause(members: usize) -> Duration {
 
 /// Follows the ledger, the members and the leases, for ever: whatever changes there may change the
 /// lease table, the book of peers, and what the data plane shall do.
-pub(crate) async fn follow(app: Arc<App>) {
+pub(crate) async fn run(app: Arc<App>) {
     let mut ledgers = app.consensus.subscribe();
     let mut views = app.mesh.watch();
     let mut leases = app.ipam.watch();
@@ -86,7 +78,7 @@ pub(crate) async fn follow(app: Arc<App>) {
     }
 }
 
-/// What [`follow`] knows from one change to the next.
+/// What [`run`] knows from one change to the next.
 struct Follower<'a> {
     app: &'a App,
     book: PeerBook,
@@ -200,7 +192,7 @@ async fn until(at: Option<Instant>) {
 /// Writes the book of peers; its disk may be slow.
 async fn store(app: &App, book: &PeerBook) -> bool {
     let book = book.clone();
-    let stored = match tokio::task::spawn_blocking(move || book.store()).await {
+    let stored = match machine::blocking(move || book.store()).await {
         Ok(stored) => stored.map_err(|e| e.to_string()),
         Err(e) => Err(e.to_string()),
     };
@@ -212,100 +204,6 @@ async fn store(app: &App, book: &PeerBook) -> bool {
     });
     app.condition_of(crate::nodes::peers::FILE, Reason::StateDirUnwritable, trouble);
     stored.is_ok()
-}
-
-/// See [`crate::nodes::publish_record`].
-pub(crate) async fn tell(app: Arc<App>) {
-    let net: Arc<dyn PeerNet> = Arc::new(app.mesh.clone());
-    let mtu = || app.dataplane.mtu();
-    crate::nodes::publish_record::tell(Arc::clone(&app.ipam), app.consensus.clone(), net, mtu)
-        .await;
-}
-
-/// Plugin at once, configuration once ADD can be served.
-pub(crate) async fn install(app: Arc<App>) {
-    let failed = |message: String, hint: String| {
-        let condition = Condition::new(Health::Broken, Reason::CniInstall, message, hint);
-        app.condition(Reason::CniInstall, Some(condition));
-    };
-    let options = ConflistOptions {
-        agent_addr: app.config.http_addr.to_string(),
-        run_dir: app.config.run_dir.display().to_string(),
-        fast_path: app.config.fast_path,
-    };
-    let text: Arc<str> = conflist(&options).into();
-    loop {
-        if app.readiness().ready && makes_pods(&app) {
-            let (here, text) = (Arc::clone(&app), Arc::clone(&text));
-            let install = move || {
-                let installed = cni::install(&here.config, &text)?;
-                // Not before there is another, or the runtime would have no network for a moment.
-                let moved = here.before.as_ref().is_some_and(|it| set_aside(&here.config, it));
-                if moved { cni::install(&here.config, &text) } else { Ok(installed) }
-            };
-            match machine::blocking(install).await {
-                Ok(Ok(found)) => {
-                    app.condition(Reason::CniInstall, None);
-                    app.condition(Reason::CniNotFirst, found.ahead.as_deref().map(not_first));
-                    app.condition(Reason::CniDamaged, found.damage());
-                    // Somebody may delete them; look again at leisure.
-                    if found.ahead.is_none() {
-                        tokio::time::sleep(Duration::from_secs(30)).await;
-                    }
-                }
-                Ok(Err(e)) => failed(e.to_string(), e.hint()),
-                Err(e) => failed(e.to_string(), "see the agent's log".to_owned()),
-            }
-            tokio::time::sleep(Duration::from_secs(5)).await;
-        } else {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    }
-}
-
-fn not_first(path: &Path) -> Condition {
-    let path = path.display();
-    Condition::new(
-        Health::Broken,
-        Reason::CniNotFirst,
-        format!(
-            "{path} comes before {} by name, and runtimes take the first: new pods get that network",
-            cni::CONFLIST
-        ),
-        format!(
-            "delete that network's DaemonSet, or it writes the file again; then `mv {path} {path}.off`; \
-             then delete the pods that were started meanwhile"
-        ),
-    )
-}
-
-/// The HTTP endpoints.
-pub(crate) fn serve_http(
-    tasks: &mut JoinSet<()>,
-    app: &Arc<App>,
-    local: (Option<TcpListener>, Option<UnixListener>),
-    token: api::Token,
-) {
-    let backend: Arc<dyn Backend> = Arc::clone(app) as Arc<dyn Backend>;
-    let limits = api::Limits::default();
-    let stats = Arc::new(api::ApiStats::default());
-    let options = api::ApiOptions {
-        token,
-        callers: app.config.api_callers,
-        limits,
-        stats: Arc::clone(&stats),
-        pending: Arc::default(),
-    };
-    let (port, socket) = local;
-    if port.is_none() {
-        machine::spawn_in(tasks, listeners::port_later(Arc::clone(app), options.clone()));
-    }
-    if socket.is_some() {
-        machine::spawn_in(tasks, listeners::socket_again(Arc::clone(app), options.clone()));
-    }
-    let forever = std::future::pending();
-    machine::spawn_in(tasks, api::serve(port, socket, backend, options, forever));
-    machine::spawn_in(tasks, listeners::for_readers(Arc::clone(app), limits, stats));
 }
 
 #[cfg(test)]

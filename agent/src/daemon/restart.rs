@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use weft_host::machine;
 use weft_proto::api::{Condition, Health, Reason};
 
 use super::App;
@@ -63,7 +64,7 @@ async fn known_again(app: &App) {
             continue;
         }
         let kube = wired.kube.clone();
-        if matches!(tokio::task::spawn_blocking(move || kube.is_renewed()).await, Ok(true)) {
+        if matches!(machine::blocking(move || kube.is_renewed()).await, Ok(true)) {
             tracing::info!("the agent starts anew: KUBECONFIG has been renewed");
             return;
         }
@@ -104,7 +105,7 @@ async fn store_failed(app: &App) {
             );
         }
         let file = app.config.state_dir.join(".room");
-        let room = tokio::task::spawn_blocking(move || room(&file)).await;
+        let room = machine::blocking(move || room(&file)).await;
         if app.life.started.elapsed() >= LIFE && matches!(room, Ok(Ok(()))) {
             tracing::warn!("STATE_DIR takes writes again: the agent starts anew");
             return;

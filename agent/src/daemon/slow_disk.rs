@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use weft_host::machine;
 use weft_proto::api::{Condition, Health, Reason};
 
 use super::App;
@@ -30,7 +31,7 @@ pub(crate) async fn watch(app: Arc<App>) {
         // Nothing may be written for hours, so whether it is over must be tried.
         if slow {
             let file = app.config.state_dir.join(".sync");
-            let tried = tokio::task::spawn_blocking(move || sync(&file)).await;
+            let tried = machine::blocking(move || sync(&file)).await;
             takes = tried.ok().and_then(Result::ok).map_or(takes, |took| took * SYNCS);
         }
         slow = takes >= SLOW;

@@ -22,7 +22,7 @@ use weft_proto::ledger::list;
 use weft_proto::names;
 
 use super::listeners::Listeners;
-use super::{App, LedgerRegistry, Routes, key_file, loops, range, slow_disk, status};
+use super::{App, LedgerRegistry, Routes, follow, http, key_file, range, slow_disk, status};
 use crate::api;
 use crate::conditions::condition_log;
 use crate::daemon::{archived_state, restart, state_format, state_owner};
@@ -30,10 +30,10 @@ use crate::kubernetes::{self, Boot};
 use crate::nodes::ask::Asked;
 use crate::nodes::peers::PeerBook;
 use crate::nodes::{
-    cluster_status, duplicate_identity, founding, overlay, own_address, probing, remove,
-    tunnel_checks, underlay, wireguard,
+    cluster_status, duplicate_identity, founding, overlay, own_address, probing, publish_record,
+    remove, tunnel_checks, underlay, wireguard,
 };
-use crate::pods::{policy, policy_feed, remote_pod_lookup, sweep};
+use crate::pods::{installer, policy, policy_feed, remote_pod_lookup, sweep};
 use crate::takeover::{self, steering, waiting, wish};
 use weft_cluster::consensus::{self, Consensus, ConsensusConfig, ConsensusHandle, Founding};
 use weft_cluster::identity::{duplicate, seat, session};
@@ -277,7 +277,7 @@ async fn serve(mut config: Config) -> Result<End> {
     };
     spawn_in(&mut tasks, donations.run());
     spawn_tasks(&mut tasks, &app, guard, hold, &token);
-    loops::serve_http(&mut tasks, &app, local.serve()?, token);
+    http::serve(&mut tasks, &app, local.serve()?, token);
     tracing::info!(node = %me, http = %app.config.http_addr, "agent is up");
 
     let ended = tokio::select! {
@@ -468,8 +468,10 @@ fn spawn_tasks(
 ) {
     let mesh = app.mesh.clone();
     spawn_in(tasks, async move { mesh.ended().await });
-    spawn_in(tasks, loops::follow(Arc::clone(app)));
-    spawn_in(tasks, loops::tell(Arc::clone(app)));
+    spawn_in(tasks, follow::run(Arc::clone(app)));
+    let (net, here): (Arc<dyn PeerNet>, _) = (Arc::new(app.mesh.clone()), Arc::clone(app));
+    let mtu = move || here.dataplane.mtu();
+    spawn_in(tasks, publish_record::tell(Arc::clone(&app.ipam), app.consensus.clone(), net, mtu));
     spawn_in(tasks, duplicate_identity::watch(Arc::clone(app), guard));
     spawn_in(tasks, own_address::hold(Arc::clone(app)));
     spawn_in(tasks, key_file::follow(Arc::clone(app)));
@@ -479,7 +481,7 @@ fn spawn_tasks(
     spawn_in(tasks, wireguard::exchange(Arc::clone(app)));
     spawn_in(tasks, tunnel_checks::run(Arc::clone(app)));
     spawn_in(tasks, probing::run(Arc::clone(app)));
-    spawn_in(tasks, loops::install(Arc::clone(app)));
+    spawn_in(tasks, installer::run(Arc::clone(app)));
     spawn_in(tasks, kubernetes::rounds(Arc::clone(app)));
     spawn_in(tasks, kubernetes::departures(Arc::clone(app)));
     spawn_in(tasks, kubernetes::missing_agents(Arc::clone(app)));

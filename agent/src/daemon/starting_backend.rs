@@ -59,14 +59,14 @@ pub(crate) struct StartingBackend {
 }
 
 /// The same, at work.
-pub(crate) struct Room {
+pub(crate) struct StartingServer {
     pub(crate) backend: Arc<StartingBackend>,
     close: oneshot::Sender<()>,
     serving: JoinHandle<()>,
     telling: Option<JoinHandle<()>>,
 }
 
-impl Room {
+impl StartingServer {
     /// Answers on the daemon's own listeners, and tells Kubernetes why the agent is not up.
     pub(crate) fn open(backend: StartingBackend, local: &Listeners, token: &Token) -> Result<Self> {
         let (port, socket) = local.lend()?;
@@ -332,8 +332,8 @@ mod tests {
         let env = MapEnv::new([("KUBECONFIG", path.to_str().unwrap())]);
         let config = Config::parse(&env, &Flags::new()).unwrap();
         let kube = Kube::find(&config).unwrap().unwrap();
-        let room = StartingBackend::new(&config, NodeId([1; 16]), Some(kube), Waits::default());
-        let status = room.status();
+        let server = StartingBackend::new(&config, NodeId([1; 16]), Some(kube), Waits::default());
+        let status = server.status();
         assert_eq!((status.health, status.conditions.len()), (Health::Broken, 1));
         assert_eq!(status.conditions[0].message, "the agent is starting");
     }

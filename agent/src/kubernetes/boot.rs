@@ -18,7 +18,7 @@ use crate::api::Token;
 use crate::daemon::listeners::Listeners;
 use crate::daemon::range::{check_connections, check_overlaps};
 use crate::daemon::start::was_at_work;
-use crate::daemon::starting_backend::{Room, StartingBackend, Waits};
+use crate::daemon::starting_backend::{StartingBackend, StartingServer, Waits};
 use crate::kubernetes::apiserver_fallback;
 use weft_cluster::consensus::{Consensus, Founding};
 use weft_config::{Config, Init};
@@ -85,8 +85,8 @@ pub(crate) async fn boot(
         tracing::info!("starting from what is known; the API server is asked meanwhile");
         return Ok(Some(finish(config, kube, store, known)));
     }
-    let room = StartingBackend::new(config, me, Some(kube.clone()), Arc::clone(&waits));
-    let room = Room::open(room, local, token)?;
+    let server = StartingBackend::new(config, me, Some(kube.clone()), Arc::clone(&waits));
+    let server = StartingServer::open(server, local, token)?;
     let work = async {
         match forbidden {
             Some(condition) => {
@@ -111,7 +111,7 @@ pub(crate) async fn boot(
         known = work => Some(known),
         () = stop => None,
     };
-    room.close().await;
+    server.close().await;
     Ok(known.map(|known| finish(config, kube, store, known)))
 }
 

@@ -4,14 +4,14 @@
 use std::sync::Arc;
 
 use weft_cluster::identity::duplicate::{Guard, HINT};
-use weft_mesh::Copied;
+use weft_mesh::DuplicateIdentity;
 use weft_proto::api::{Condition, Health, Reason};
 
 use crate::daemon::App;
 
 /// See [`Guard::run`].
 pub(crate) async fn watch(app: Arc<App>, guard: Guard) {
-    let show = |copied: Option<&Copied>| {
+    let show = |copied: Option<&DuplicateIdentity>| {
         app.condition(
             Reason::IdentityCopied,
             copied.map(|copied| {

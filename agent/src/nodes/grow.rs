@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use ipnet::IpNet;
+use weft_host::machine;
 use weft_proto::ledger::{Op, Outcome};
 
 use crate::daemon::App;
@@ -27,7 +28,7 @@ impl App {
             )));
         }
         let internal = |why: String| BackendError::Internal(why);
-        let host = tokio::task::spawn_blocking(move || weft_dataplane::overlaps(&[range], None));
+        let host = machine::blocking(move || weft_dataplane::overlaps(&[range], None));
         let host = host.await.map_err(|e| internal(e.to_string()))?;
         let host = host.map_err(|e| internal(e.to_string()))?;
         let mut used: Used =

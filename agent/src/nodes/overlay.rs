@@ -22,11 +22,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
+use weft_host::machine;
 use weft_ipam::ledger::Ledger;
 use weft_proto::api::MemberStatus;
 use weft_proto::id::NodeId;
 
-use crate::daemon::loops::write_pause;
+use crate::daemon::follow::write_pause;
 use crate::daemon::{App, MEETING, SETTLE_AT_MOST};
 use weft_host::active_since::ActiveSince;
 use weft_host::merge_join::merge_join;
@@ -203,7 +204,7 @@ pub(crate) async fn follow(app: Arc<App>) {
 /// Writes the file; its disk may be slow. Of one that is full the book of peers tells.
 async fn store(path: &Arc<Path>, book: Book) -> bool {
     let path = Arc::clone(path);
-    let stored = tokio::task::spawn_blocking(move || files::replace_json(&path, &book)).await;
+    let stored = machine::blocking(move || files::replace_json(&path, &book)).await;
     stored.is_ok_and(|stored| stored.is_ok())
 }
 

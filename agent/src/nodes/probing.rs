@@ -122,11 +122,11 @@ async fn probe(app: Arc<App>) {
         tokio::select! {
             got = receive(v4.as_ref(), &mut buffer4), if left > 0 => {
                 left -= 1;
-                hear(&app, &mut echo, &mut v4, &buffer4, got);
+                handle_packet(&app, &mut echo, &mut v4, &buffer4, got);
             }
             got = receive(v6.as_ref(), &mut buffer6), if left > 0 => {
                 left -= 1;
-                hear(&app, &mut echo, &mut v6, &buffer6, got);
+                handle_packet(&app, &mut echo, &mut v6, &buffer6, got);
             }
             _ = ticks.tick() => {
                 // What waits in a socket must not be counted as lost, if this task was late.
@@ -137,7 +137,7 @@ async fn probe(app: Arc<App>) {
                         if got.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock) {
                             break;
                         }
-                        hear(&app, &mut echo, slot, buffer, got);
+                        handle_packet(&app, &mut echo, slot, buffer, got);
                     }
                 }
                 left = PACKETS;
@@ -176,7 +176,7 @@ async fn probe(app: Arc<App>) {
     }
 }
 
-fn hear(
+fn handle_packet(
     app: &App,
     echo: &mut Echo,
     slot: &mut Option<ProbeSocket>,

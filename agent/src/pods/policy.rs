@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use weft_host::machine;
 use weft_ipam::ledger::Ledger;
 use weft_proto::Family;
 use weft_proto::api::LeaseInfo;
@@ -55,7 +56,7 @@ pub(crate) async fn let_rest(config: &Config, ledger: &Ledger, found: &mut Found
     let (Some(cluster), false) = (ledger.cluster(), found.intact) else { return };
     let (path, node) = (config.state_dir.join(FILE), config.node_name.clone());
     let had = move || addresses_on(&path, &cluster.to_string(), &node);
-    let had = tokio::task::spawn_blocking(had).await.unwrap_or_default();
+    let had = machine::blocking(had).await.unwrap_or_default();
     found.freed.extend(had.into_iter().map(|address| (address, now_ms())));
 }
 

@@ -29,6 +29,7 @@ use anyhow::{Context, Result};
 use ipnet::IpNet;
 pub(crate) use report::report;
 use serde::{Deserialize, Serialize};
+use weft_host::machine;
 use weft_proto::api::{Condition, Reason};
 use weft_proto::names;
 use weft_proto::settings::{EncryptionMode, Takeover};
@@ -224,7 +225,7 @@ pub(crate) async fn before_all(app: &Arc<App>) -> Result<()> {
         }
         anyhow::Ok(())
     };
-    tokio::task::spawn_blocking(all).await?
+    machine::blocking(all).await?
 }
 
 /// Keeps addresses for pods that the other network is attaching. The sweep frees those of which nothing
@@ -329,7 +330,7 @@ pub(crate) async fn follow(app: Arc<App>, record: Record) {
     loop {
         tokio::time::sleep(Duration::from_secs(5)).await;
         let (here, before) = (Arc::clone(&app), record.clone());
-        let adopted = tokio::task::spawn_blocking(move || adopt(&here, &before)).await;
+        let adopted = machine::blocking(move || adopt(&here, &before)).await;
         match adopted {
             Ok(Ok(true)) => {
                 app.publish();
@@ -346,7 +347,7 @@ pub(crate) async fn follow(app: Arc<App>, record: Record) {
 /// may be of containers that are nobody's pods.
 async fn take_host_ports(app: &App) {
     if app.ipam.leases().iter().any(|lease| !lease.port_mappings.is_empty())
-        && let Ok(Err(error)) = tokio::task::spawn_blocking(end_host_ports).await
+        && let Ok(Err(error)) = machine::blocking(end_host_ports).await
     {
         tracing::warn!(%error, "host ports of the network before may outlive their pods");
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use ipnet::IpNet;
+use weft_host::machine;
 use weft_proto::api::Reason;
 use weft_proto::ledger::{Op, Outcome};
 
@@ -49,7 +50,7 @@ async fn prepare(app: &App, record: &Record) -> Result<()> {
         }
         told.map(|()| false)
     };
-    let untold = tokio::task::spawn_blocking(hand_back).await??;
+    let untold = machine::blocking(hand_back).await??;
     // New pods first: they would be weft's, and stay.
     if let Some(dir) = &app.config.cni_conf_dir {
         let path = dir.join(&record.file);
@@ -111,7 +112,7 @@ pub(super) async fn finish(app: &App, record: &Record) {
     tokio::time::sleep(HEARD).await;
     loop {
         let (config, before) = (app.config.clone(), record.clone());
-        let removed = tokio::task::spawn_blocking(move || remove(&config, &before)).await;
+        let removed = machine::blocking(move || remove(&config, &before)).await;
         match removed.map_err(anyhow::Error::from).flatten() {
             Ok(()) => {
                 app.renew(format!("{} is removed from this node", record.plugin));

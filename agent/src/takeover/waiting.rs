@@ -19,7 +19,7 @@ use crate::daemon::start::{
     answer_others, identity_guard, mesh_config, open_leases, shut_down, start_consensus,
     was_at_work,
 };
-use crate::daemon::starting_backend::{Room, StartingBackend, Waits};
+use crate::daemon::starting_backend::{StartingBackend, StartingServer, Waits};
 use crate::kubernetes::{self, Boot};
 use crate::nodes::ask::Asked;
 use crate::nodes::peers::PeerBook;
@@ -67,8 +67,8 @@ pub(crate) async fn run(
     let waits = Waits::default();
     lock(&waits).push(reason);
     let backend = StartingBackend::new(&config, identity.node(), kube, waits);
-    let room = Room::open(backend, local, token)?;
-    let here = Arc::clone(&room.backend);
+    let server = StartingServer::open(backend, local, token)?;
+    let here = Arc::clone(&server.backend);
     let mut tasks = JoinSet::new();
     let meeting = Arc::clone(&here);
     spawn_in(&mut tasks, async move {
@@ -84,7 +84,7 @@ pub(crate) async fn run(
         () = restart::wanted(&here.renewal, here.started) => true,
     };
     tasks.shutdown().await;
-    room.close().await;
+    server.close().await;
     shut_down(here.consensus.get(), here.mesh.get()).await;
     Ok(goes_on)
 }

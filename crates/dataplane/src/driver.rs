@@ -5,10 +5,10 @@
 //! are gathered for a moment, then the kernel is looked at as a whole.
 
 mod executing;
-mod looking;
+mod incremental;
 mod peering;
-mod quick;
 mod reaping;
+mod reconcile;
 mod reporting;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,7 +50,7 @@ use weft_netlink::thread::GATHER_MAX;
 use weft_netlink::{sysctl, thread};
 
 /// A full look catches what no event told.
-const LOOK: Duration = Duration::from_secs(30);
+const RECONCILE_EVERY: Duration = Duration::from_secs(30);
 /// No event tells of most parameters: whoever changes one must not cut pods off for longer.
 const GLANCE: Duration = Duration::from_secs(2);
 /// A change that the kernel refused is tried again after this.
@@ -119,7 +119,7 @@ pub(crate) struct Findings {
 
 /// When the kernel is looked at next.
 pub(crate) struct Schedule {
-    pub(crate) look_at: Instant,
+    pub(crate) reconcile_at: Instant,
     pub(crate) sysctl_check_at: Instant,
     /// Events said that a look is due: until then no more need be read.
     pub(crate) gathering: bool,
@@ -181,7 +181,7 @@ impl Driver {
             seen: Seen::default(),
             findings: Findings::default(),
             schedule: Schedule {
-                look_at: Instant::now() + LOOK,
+                reconcile_at: Instant::now() + RECONCILE_EVERY,
                 sysctl_check_at: Instant::now() + GLANCE,
                 gathering: false,
                 busy: 0,
@@ -208,7 +208,7 @@ impl Driver {
             if let Err(error) = self.turn() {
                 self.note_failure("data plane", &error);
                 self.report(false);
-                self.schedule.look_at = Instant::now() + RETRY;
+                self.schedule.reconcile_at = Instant::now() + RETRY;
             }
         }
     }
@@ -227,26 +227,26 @@ impl Driver {
         if woken {
             self.inbox();
         }
-        if !self.schedule.gathering && (route || nft) && self.hear([route, nft]) {
+        if !self.schedule.gathering && (route || nft) && self.read_notifications([route, nft]) {
             self.gather();
         }
         let now = Instant::now();
         if now >= self.schedule.sysctl_check_at {
             self.schedule.sysctl_check_at = now + GLANCE;
             if self.parameters_changed() {
-                self.schedule.look_at = now;
+                self.schedule.reconcile_at = now;
             }
         }
-        if now >= self.schedule.look_at {
-            self.schedule.look_at = now + LOOK;
+        if now >= self.schedule.reconcile_at {
+            self.schedule.reconcile_at = now + RECONCILE_EVERY;
             // What was said before the look, it sees.
             if std::mem::take(&mut self.schedule.gathering) {
-                self.hear([true, true]);
+                self.read_notifications([true, true]);
             }
-            if self.look()? {
+            if self.reconcile_full()? {
                 self.schedule.cost = now.elapsed();
             } else {
-                self.schedule.look_at = now;
+                self.schedule.reconcile_at = now;
             }
         }
         if self.removal.reap_at.is_some_and(|at| now >= at) {
@@ -260,11 +260,11 @@ impl Driver {
         self.schedule.gathering = true;
         // Looking takes at most a tenth of the time, however busy others are.
         let gather = thread::gather(self.schedule.busy).max(self.schedule.cost * 9).min(GATHER_MAX);
-        self.schedule.look_at = self.schedule.look_at.min(Instant::now() + gather);
+        self.schedule.reconcile_at = self.schedule.reconcile_at.min(Instant::now() + gather);
     }
 
     /// Reads the events that wait; true if one is a reason to look.
-    fn hear(&mut self, [route, nft]: [bool; 2]) -> bool {
+    fn read_notifications(&mut self, [route, nft]: [bool; 2]) -> bool {
         let own = [
             self.sockets.kernel.raw.port(),
             self.sockets.kernel.rtnl.port(),
@@ -281,7 +281,7 @@ impl Driver {
     /// Which have something to say: the inbox, and the events unless a look is due anyway.
     /// An attach is some thirty events; waking for each would slow it down.
     fn wait(&self) -> Result<[bool; 3], DataplaneError> {
-        let due = self.schedule.look_at.min(self.schedule.sysctl_check_at);
+        let due = self.schedule.reconcile_at.min(self.schedule.sysctl_check_at);
         let due = self.removal.reap_at.map_or(due, |at| at.min(due));
         let fds = [
             self.sockets.woken.as_fd(),
@@ -302,7 +302,7 @@ impl Driver {
             (intent.take(), std::mem::take(changes), *generation, std::mem::take(commands))
         };
         if let Some(mut intent) = intent {
-            quick::change(Arc::make_mut(&mut intent), &changes);
+            incremental::change(Arc::make_mut(&mut intent), &changes);
             self.settle(generation, false, |driver| driver.take_intent(&intent));
             self.goal.former = None;
         } else if !changes.is_empty() {
@@ -322,12 +322,12 @@ impl Driver {
     }
 
     /// Applies something, and tells those who wait for it how that went. To renew the report takes
-    /// time where there are many pods. So after a `quick` change, which touched nothing else that
+    /// time where there are many pods. So after a `incremental` change, which touched nothing else that
     /// the report shows, that is left to the look that follows every attach and release.
     fn settle(
         &mut self,
         generation: u64,
-        quick: bool,
+        incremental: bool,
         apply: impl FnOnce(&mut Self) -> Result<(), DataplaneError>,
     ) {
         self.findings.news = false;
@@ -336,9 +336,9 @@ impl Driver {
         self.seen.rules_behind = result.is_some();
         if let Some(error) = &result {
             self.note_failure("rules not applied", error);
-            self.schedule.look_at = self.schedule.look_at.min(Instant::now() + RETRY);
+            self.schedule.reconcile_at = self.schedule.reconcile_at.min(Instant::now() + RETRY);
         }
-        if !quick || self.findings.news || result.is_some() {
+        if !incremental || self.findings.news || result.is_some() {
             self.report(false);
         }
         self.shared.applied.send_replace(Applied { generation, result });
@@ -356,7 +356,7 @@ impl Driver {
         let alike = alike.map(Arc::clone);
         if self.goal.intent.as_ref().is_none_or(|old| old.ranges != intent.ranges) {
             // What others' rules do to the range is not known yet.
-            self.schedule.look_at = Instant::now();
+            self.schedule.reconcile_at = Instant::now();
         }
         self.goal.former = self.goal.intent.replace(Arc::clone(intent));
         self.wait_for_reaper();

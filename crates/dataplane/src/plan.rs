@@ -67,7 +67,7 @@ pub fn plan(desired: &Desired, pods: &DesiredPods, observed: &Observed, settling
     out
 }
 
-/// Only what concerns pods: the quick way after an attach or a release.
+/// Only what concerns pods: the incremental update after an attach or a release.
 pub(crate) fn plan_pods(
     desired: &Desired,
     pods: &DesiredPods,
@@ -81,7 +81,7 @@ pub(crate) fn plan_pods(
     out
 }
 
-/// Only what concerns peers, none of whose blocks is a pod's address: the quick way
+/// Only what concerns peers, none of whose blocks is a pod's address: the incremental update
 /// after a few of them changed.
 pub(crate) fn plan_peers(desired: &Desired, observed: &Observed, settling: bool) -> Plan {
     let mut out = Plan::default();

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpListener};
 
 use super::*;
 use crate::connect::through;
-use crate::reach::Reach;
+use crate::fallback::Reach;
 use weft_testkit::TempDir;
 
 const AUTHORITY: &str = "-----BEGIN CERTIFICATE-----

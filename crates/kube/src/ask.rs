@@ -4,7 +4,7 @@ use std::future::Future;
 use std::time::{Duration, Instant};
 
 use super::book::News;
-use super::reach::NoConnection;
+use super::fallback::NoConnection;
 use super::watch::Outcome;
 use super::{Kube, connect};
 
@@ -280,7 +280,7 @@ mod tests {
 
     use super::*;
     use crate::access::Access;
-    use crate::reach::Reach;
+    use crate::fallback::Reach;
 
     #[test]
     fn an_overloaded_server_says_how_long_it_wants_to_rest() {

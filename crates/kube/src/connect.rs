@@ -9,8 +9,8 @@ use hyper_util::rt::TokioExecutor;
 use kube::client::ClientBuilder;
 
 use super::access::{Access, Credential, TokenFile, Trust, Why};
+use super::fallback::{Connector, Reach, Sender};
 use super::kubeconfig;
-use super::reach::{Connector, Reach, Sender};
 use weft_config::Kubernetes;
 
 /// Time to get a connection, over all ways there are, and a TLS session in it.

@@ -10,7 +10,7 @@ use kube::core::params::GetParams;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::{ApiPermission, Kube, KubeError, reach};
+use super::{ApiPermission, Kube, KubeError, fallback};
 
 /// Where `kubernetes` is: the API server keeps it under this name in both.
 const NAME: &str = "kubernetes";
@@ -94,7 +94,7 @@ fn with_port(addresses: impl Iterator<Item = String>, ports: &[Port]) -> Vec<Soc
 fn sorted(mut all: Vec<SocketAddr>) -> Vec<SocketAddr> {
     all.sort_unstable();
     all.dedup();
-    all.truncate(reach::MOST);
+    all.truncate(fallback::MOST);
     all
 }
 

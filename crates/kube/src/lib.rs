@@ -20,6 +20,7 @@ pub mod departed;
 mod endpoints;
 pub mod event_queue;
 pub mod events;
+mod fallback;
 pub mod founding;
 mod key;
 mod kubeconfig;
@@ -31,7 +32,6 @@ mod origin;
 mod outage;
 pub mod pace;
 pub mod proxy;
-mod reach;
 pub mod record;
 pub mod recovery;
 mod retry_after;
@@ -50,7 +50,7 @@ use std::time::{Duration, Instant};
 use weft_proto::api::{KubernetesRequests, KubernetesStatus};
 
 use book::Book;
-use reach::Reach;
+use fallback::Reach;
 use weft_config::Config;
 use weft_host::lock;
 

@@ -85,7 +85,7 @@ impl Members {
 
 /// A member whose Node is to be looked at.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Due {
+struct PendingCheck {
     member: NodeId,
     name: String,
     silent_for: Duration,
@@ -116,7 +116,7 @@ impl Missing {
     }
 
     /// Whose Nodes this member has to look at now. An Event is told anew after `event`.
-    fn due(&mut self, members: &Members, event: Duration, now: Instant) -> Vec<Due> {
+    fn due(&mut self, members: &Members, event: Duration, now: Instant) -> Vec<PendingCheck> {
         self.silent.retain(|node, _| members.silent.contains_key(node));
         let mut due = Vec::new();
         for (member, name) in &members.silent {
@@ -135,7 +135,7 @@ impl Missing {
                 let recent = |at: Instant| now.saturating_duration_since(at) < event;
                 let tells = place == 0 && !silence.told.is_some_and(recent);
                 let (name, sure) = (name.clone(), members.hears_half());
-                due.push(Due { member: *member, name, silent_for, tells, sure });
+                due.push(PendingCheck { member: *member, name, silent_for, tells, sure });
             }
         }
         due.truncate(AT_ONCE);
@@ -255,7 +255,7 @@ impl Kube {
 
     /// Looks at the Node of a missing agent, and says there what is to be said. True if there is an
     /// Event.
-    async fn look_after(&self, events: &Emitter, due: &Due) -> Result<bool, KubeError> {
+    async fn look_after(&self, events: &Emitter, due: &PendingCheck) -> Result<bool, KubeError> {
         let Some(node) = self.node_now(&due.name).await? else { return Ok(false) };
         let silent_since = Timestamp::now().checked_sub(due.silent_for);
         let finding = look(&node, due.member, silent_since.unwrap_or(Timestamp::MIN));

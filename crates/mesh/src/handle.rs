@@ -18,7 +18,7 @@ use super::net::{CallError, Liveness, MeshView, PeerNet, Service};
 use super::state::{State, lock, read};
 use crate::dialling::dialer::reach;
 use crate::dialling::targets::{self, Phase, Target};
-use crate::membership::duplicate_identity::Copied;
+use crate::membership::duplicate_identity::DuplicateIdentity;
 use crate::membership::swim::Input;
 use crate::membership::task;
 use crate::records::ledger_heads::HeadCallback;
@@ -111,7 +111,7 @@ impl MeshHandle {
 
     /// Told whenever this node has to give way to another machine with its identity, or
     /// need not any more.
-    pub fn copied(&self) -> watch::Receiver<Option<Copied>> {
+    pub fn duplicate_identity(&self) -> watch::Receiver<Option<DuplicateIdentity>> {
         self.state.duplicates.copied.subscribe()
     }
 

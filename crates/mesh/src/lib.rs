@@ -26,7 +26,7 @@ mod tests;
 pub mod transport;
 
 pub use crate::dialling::density::FULL_MESH;
-pub use crate::membership::duplicate_identity::Copied;
+pub use crate::membership::duplicate_identity::DuplicateIdentity;
 pub use crate::records::ledger_heads::HeadCallback;
 pub use crate::transport::refusals::Refusal;
 use dialling::{dialer, targets};
@@ -64,7 +64,7 @@ pub struct MeshConfig {
     /// `QUARANTINE`: the pods of a node that is not heard any more may live on for so long.
     pub quarantine: Duration,
     /// What an earlier life was told of another machine with this identity.
-    pub copied: Option<Copied>,
+    pub copied: Option<DuplicateIdentity>,
     /// Where nodes were in an earlier life of this agent.
     pub places: BTreeMap<NodeId, Vec<IpAddr>>,
 }

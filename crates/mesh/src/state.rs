@@ -13,7 +13,7 @@ use weft_proto::wire::v1::{Failure, LedgerHead};
 
 use super::net::{Liveness, Member, MeshView, Service};
 use crate::dialling::targets::Targets;
-use crate::membership::duplicate_identity::{Copied, Holds, Told};
+use crate::membership::duplicate_identity::{DuplicateIdentity, Holds, Told};
 use crate::membership::recent_cluster::RecentClusterMember;
 use crate::membership::swim::Input;
 use crate::records::ledger_heads::LedgerHeadListener;
@@ -133,7 +133,7 @@ pub(crate) struct Duplicates {
     /// Nodes that take this one for such a machine.
     pub(crate) told: Mutex<Told>,
     /// What follows: whether this node has to give way.
-    pub(crate) copied: watch::Sender<Option<Copied>>,
+    pub(crate) copied: watch::Sender<Option<DuplicateIdentity>>,
     /// Some peer has let this node in, in this life.
     pub(crate) let_in: AtomicBool,
 }

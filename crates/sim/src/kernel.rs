@@ -11,7 +11,7 @@ use weft_proto::names::VXLAN;
 
 use super::agent::Agent;
 use super::world::World;
-use weft_agent::daemon::loops::{GATHER, SETTLING, WRITE};
+use weft_agent::daemon::follow::{GATHER, SETTLING, WRITE};
 use weft_agent::daemon::{SETTLE_AT_MOST, intent};
 use weft_agent::nodes::peers::{PeerBook, departed};
 use weft_dataplane::desired::{NodeFacts, desired, desired_pods};
@@ -42,7 +42,7 @@ impl Kernel {
         Self { world, number, agent, book, made: None, seen: None, learnt: false }
     }
 
-    /// As `app::loops::follow`.
+    /// As `daemon::follow::run`.
     pub(crate) async fn follow(mut self) {
         let agent = Arc::clone(&self.agent);
         let mut ledgers = agent.consensus.subscribe();

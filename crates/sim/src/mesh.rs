@@ -33,7 +33,7 @@ use weft_host::machine;
 use weft_mesh::dialling::backoff::pause;
 use weft_mesh::dialling::density::PER_ROUND;
 use weft_mesh::dialling::dialer::{ACTIVE, FULL_MESH, ROUND};
-use weft_mesh::membership::duplicate_identity::{Copied, Holds, Told};
+use weft_mesh::membership::duplicate_identity::{DuplicateIdentity, Holds, Told};
 use weft_mesh::membership::recent_cluster::RecentClusterMember;
 use weft_mesh::membership::swim::{GREET, Input, Swim};
 use weft_mesh::membership::task::LAST_ASK;
@@ -60,7 +60,7 @@ pub(crate) struct SimMeshConfig {
     /// Machines it is configured to know, by number: names, not addresses.
     pub(crate) targets: Vec<usize>,
     /// What an earlier life was told.
-    pub(crate) copied: Option<Copied>,
+    pub(crate) copied: Option<DuplicateIdentity>,
     /// For so long may the pods of a silent node be well.
     pub(crate) quarantine: Duration,
     /// Where nodes were in an earlier life.
@@ -125,7 +125,7 @@ struct Gossip {
     doubted: Mutex<BTreeSet<NodeId>>,
     exchanging: Semaphore,
     told: Mutex<Told>,
-    copied: watch::Sender<Option<Copied>>,
+    copied: watch::Sender<Option<DuplicateIdentity>>,
 }
 
 /// How far the ledger is.

@@ -144,7 +144,9 @@ pub(crate) async fn disaster(world: &Arc<World>, survivor: usize) {
                 }
                 // In a while it may: nothing has begun.
                 Ok(Err(
-                    RecoverError::Majority(_) | RecoverError::Copied | RecoverError::Elsewhere,
+                    RecoverError::Majority(_)
+                    | RecoverError::DuplicateIdentity
+                    | RecoverError::Elsewhere,
                 )) => {}
                 _ => begun = true,
             }

@@ -83,9 +83,9 @@ pub(crate) fn side_of(number: usize) -> u64 {
 }
 
 /// Numbers from a seed, apart from those of the run.
-struct Dice(u64);
+struct SeededRng(u64);
 
-impl Dice {
+impl SeededRng {
     fn below(&mut self, limit: u64) -> u64 {
         mix(&mut self.0) % limit.max(1)
     }
@@ -113,38 +113,38 @@ const TURNS: usize = 10;
 impl Schedule {
     /// What a seed stands for.
     pub(crate) fn generate(seed: u64, nodes: usize) -> Self {
-        let mut dice = Dice(seed ^ 0x7765_6674_2073_696d);
+        let mut rng = SeededRng(seed ^ 0x7765_6674_2073_696d);
         // In a large cluster a block for each of them, and some more.
         let prefix = match nodes {
-            0..=20 => dice.of(&[28, 26, 24, 24, 22]),
+            0..=20 => rng.of(&[28, 26, 24, 24, 22]),
             21..=500 => 16,
             _ => 12,
         };
         let mut out = Self {
             seed,
             nodes,
-            listed: dice.chance(60),
+            listed: rng.chance(60),
             prefix,
-            quarantine_ms: dice.of(&[5_000, 15_000, 60_000]),
-            cooldown_ms: dice.of(&[0, 3_000, 30_000]),
+            quarantine_ms: rng.of(&[5_000, 15_000, 60_000]),
+            cooldown_ms: rng.of(&[0, 3_000, 30_000]),
             actions: Vec::new(),
         };
         // Each seed has its own few kinds of faults: all at once hide each other.
-        let share = dice.of(&[15, 30, 60]);
-        let kinds: Vec<u64> = (0..KINDS).filter(|_| dice.chance(share)).collect();
-        let calm = dice.chance(5);
-        let start = if dice.chance(20) { 0 } else { QUIET };
-        let pace = dice.of(&[300, 1_000, 3_000, 10_000]);
+        let share = rng.of(&[15, 30, 60]);
+        let kinds: Vec<u64> = (0..KINDS).filter(|_| rng.chance(share)).collect();
+        let calm = rng.chance(5);
+        let start = if rng.chance(20) { 0 } else { QUIET };
+        let pace = rng.of(&[300, 1_000, 3_000, 10_000]);
         let mut at = start;
-        for _ in 0..dice.of(&[3, 6, 10, 20]) {
-            at += dice.range(1, pace);
+        for _ in 0..rng.of(&[3, 6, 10, 20]) {
+            at += rng.range(1, pace);
             if !kinds.is_empty() && !calm {
-                let kind = dice.of(&kinds);
-                out.fault(kind, at, &mut dice);
+                let kind = rng.of(&kinds);
+                out.fault(kind, at, &mut rng);
             }
-            out.pods(at, &mut dice);
-            let soon = at + dice.of(&[0, 50, 400, 2_000]);
-            out.actions.push((soon, Action::Chance(dice.below(1 << 32))));
+            out.pods(at, &mut rng);
+            let soon = at + rng.of(&[0, 50, 400, 2_000]);
+            out.actions.push((soon, Action::Chance(rng.below(1 << 32))));
         }
         out.actions.sort_by_key(|(at, _)| *at);
         out
@@ -153,19 +153,19 @@ impl Schedule {
     /// A schedule that is this one until its action `place`, a `chance`. Then it has that
     /// number, and a few faults of its own within seconds.
     pub(crate) fn branch(&self, place: usize, number: u64) -> Self {
-        let mut dice = Dice(number);
+        let mut rng = SeededRng(number);
         let mut out = self.clone();
         let now = out.actions[place].0;
         out.actions.truncate(place);
         out.actions.push((now, Action::Chance(number)));
-        let length = dice.of(&[300, 1_500, 4_000, 10_000]);
-        let kinds = [dice.below(KINDS), dice.below(KINDS)];
+        let length = rng.of(&[300, 1_500, 4_000, 10_000]);
+        let kinds = [rng.below(KINDS), rng.below(KINDS)];
         let mut at = now;
-        for _ in 0..dice.below(4) {
-            let kind = dice.of(&kinds);
-            out.fault(kind, at, &mut dice);
-            out.pods(at, &mut dice);
-            at += dice.range(1, length / 2);
+        for _ in 0..rng.below(4) {
+            let kind = rng.of(&kinds);
+            out.fault(kind, at, &mut rng);
+            out.pods(at, &mut rng);
+            at += rng.range(1, length / 2);
         }
         let own = &mut out.actions[place + 1..];
         own.iter_mut().for_each(|(at, _)| *at = (*at).max(now));
@@ -175,26 +175,26 @@ impl Schedule {
     }
 
     /// Pods mostly come and go meanwhile.
-    fn pods(&mut self, at: u64, dice: &mut Dice) {
-        if dice.chance(70) {
-            let (node, count) = (self.some(dice), dice.range(1, 4));
-            let action = if dice.chance(60) { Action::Add } else { Action::Del };
+    fn pods(&mut self, at: u64, rng: &mut SeededRng) {
+        if rng.chance(70) {
+            let (node, count) = (self.some(rng), rng.range(1, 4));
+            let action = if rng.chance(60) { Action::Add } else { Action::Del };
             self.actions.push((at, action(node, count)));
         }
     }
 
-    fn some(&self, dice: &mut Dice) -> usize {
-        dice.range(1, self.nodes as u64) as usize
+    fn some(&self, rng: &mut SeededRng) -> usize {
+        rng.range(1, self.nodes as u64) as usize
     }
 
-    fn fault(&mut self, kind: u64, at: u64, dice: &mut Dice) {
-        let node = self.some(dice);
-        let other = self.some(dice);
-        let soon = at + dice.of(&[100, 1_000, 4_000, 12_000, 25_000]);
+    fn fault(&mut self, kind: u64, at: u64, rng: &mut SeededRng) {
+        let node = self.some(rng);
+        let other = self.some(rng);
+        let soon = at + rng.of(&[100, 1_000, 4_000, 12_000, 25_000]);
         let mut push = |at: u64, action: Action| self.actions.push((at, action));
         match kind {
             0 => {
-                push(at, if dice.chance(80) { Action::Crash(node) } else { Action::Stop(node) });
+                push(at, if rng.chance(80) { Action::Crash(node) } else { Action::Stop(node) });
                 push(soon, Action::Start(node));
             }
             1 => {
@@ -202,33 +202,33 @@ impl Schedule {
                 push(soon, Action::Start(node));
             }
             2 => {
-                push(at, Action::Fuse(node, dice.range(1, 40)));
+                push(at, Action::Fuse(node, rng.range(1, 40)));
                 push(soon + 3_000, Action::Start(node));
             }
             3 => {
                 push(at, Action::Pause(node));
-                push(dice.of(&[soon, at + 60_000]), Action::Resume(node));
+                push(rng.of(&[soon, at + 60_000]), Action::Resume(node));
             }
             4 if node != other => {
                 push(at, Action::Cut(node, other));
                 push(soon, Action::Mend(node, other));
             }
             5 => {
-                push(at, Action::Split(dice.range(1, (1 << self.nodes.min(40)) - 1)));
+                push(at, Action::Split(rng.range(1, (1 << self.nodes.min(40)) - 1)));
                 push(soon, Action::Heal);
             }
             6 => {
-                push(at, Action::Loss(dice.of(&[10, 100, 300])));
-                push(at, Action::Twice(dice.of(&[0, 100, 500])));
-                push(at, Action::Lag(dice.of(&[5, 50, 400, 2_000])));
+                push(at, Action::Loss(rng.of(&[10, 100, 300])));
+                push(at, Action::Twice(rng.of(&[0, 100, 500])));
+                push(at, Action::Lag(rng.of(&[5, 50, 400, 2_000])));
                 push(soon, Action::Heal);
             }
             7 => {
-                let by = dice.of(&[-3_600_000, -30_000, -1_000, 1_000, 30_000, 3_600_000]);
+                let by = rng.of(&[-3_600_000, -30_000, -1_000, 1_000, 30_000, 3_600_000]);
                 push(at, Action::Jump(node, by));
             }
             8 => {
-                push(at, Action::Slow(node, dice.of(&[5, 50, 500])));
+                push(at, Action::Slow(node, rng.of(&[5, 50, 500])));
                 push(soon, Action::Slow(node, 0));
             }
             9 => {
@@ -240,7 +240,7 @@ impl Schedule {
                 push(soon, Action::Start(node));
             }
             11 if node != other => {
-                if dice.chance(50) {
+                if rng.chance(50) {
                     push(at, Action::Crash(other));
                     push(at + 8_000, Action::Evict(node, other));
                     push(soon + 9_000, Action::Start(other));
@@ -263,23 +263,23 @@ impl Schedule {
                 push(at, Action::Ballot(node));
                 push(at, Action::Pause(other));
                 push(at + 4_000, Action::Resume(other));
-                push(at + dice.of(&[3_000, 3_500, 5_000]), Action::Start(node));
+                push(at + rng.of(&[3_000, 3_500, 5_000]), Action::Start(node));
             }
             17 => {
-                push(at, Action::Mute(dice.of(&[10, 100, 400])));
+                push(at, Action::Mute(rng.of(&[10, 100, 400])));
                 push(soon, Action::Heal);
             }
             // A donor dies with its promise, and comes back where it hears nothing of it.
             18 => {
                 // Nobody gives anything while there are free blocks.
                 if self.nodes <= 8 && self.actions.is_empty() {
-                    self.prefix = self.prefix.max(dice.of(&[26, 28, 28]));
+                    self.prefix = self.prefix.max(rng.of(&[26, 28, 28]));
                 }
                 let mut push = |at: u64, action: Action| self.actions.push((at, action));
                 push(at, Action::Donor(node));
                 let others = (1..=self.nodes.min(8)).filter(|n| *n != node);
-                others.for_each(|n| push(at + n as u64, Action::Add(n, dice.range(3, 8))));
-                let back = at + dice.of(&[1_500, 3_000, 6_000]);
+                others.for_each(|n| push(at + n as u64, Action::Add(n, rng.range(3, 8))));
+                let back = at + rng.of(&[1_500, 3_000, 6_000]);
                 push(back - 100, Action::Split(side_of(node)));
                 push(back, Action::Start(node));
                 (1..6).for_each(|n| push(back + n * 200, Action::Add(node, 3)));
@@ -288,13 +288,13 @@ impl Schedule {
             // Pods start all the time while their node learns that it was removed.
             19 if node != other => {
                 push(at, Action::Force(node, other));
-                (1..12).for_each(|_| push(at + dice.range(0, 60), Action::Add(other, 1)));
+                (1..12).for_each(|_| push(at + rng.range(0, 60), Action::Add(other, 1)));
             }
             20 if node != other => {
                 push(at, Action::Copy(node, other));
-                let later = |dice: &mut Dice| at + dice.range(0, 20_000);
-                (1..6).for_each(|_| push(later(dice), Action::Add(other, 2)));
-                (1..4).for_each(|_| push(later(dice), Action::Add(node, 2)));
+                let later = |rng: &mut SeededRng| at + rng.range(0, 20_000);
+                (1..6).for_each(|_| push(later(rng), Action::Add(other, 2)));
+                (1..4).for_each(|_| push(later(rng), Action::Add(node, 2)));
             }
             21 => {
                 push(at, Action::Range(node));
@@ -302,7 +302,7 @@ impl Schedule {
             }
             // A machine is taken out of the cluster, alive or dead, and comes back.
             22 => {
-                if dice.chance(70) {
+                if rng.chance(70) {
                     push(at, Action::Crash(node));
                 }
                 push(at, Action::Delete(node));
@@ -311,14 +311,14 @@ impl Schedule {
             }
             23 => {
                 push(at, Action::Api(0));
-                push(at + dice.of(&[1_000, 25_000, 60_000]), Action::Api(1));
+                push(at + rng.of(&[1_000, 25_000, 60_000]), Action::Api(1));
             }
             // One after another is replaced, as by an upgrade. In a large cluster it is several at a
             // time, but not of the first ones, who mostly are voters.
             24 => {
                 let turns = if self.nodes > SMALL { TURNS } else { self.nodes };
                 for (place, n) in (1..=self.nodes).enumerate() {
-                    let turn = at + (place % turns) as u64 * dice.of(&[300, 2_000, 5_000]);
+                    let turn = at + (place % turns) as u64 * rng.of(&[300, 2_000, 5_000]);
                     push(turn, Action::Stop(n));
                     push(turn + 200, Action::Start(n));
                 }
@@ -338,7 +338,7 @@ mod tests {
     /// When each machine is replaced, in milliseconds after the first turn.
     fn replaced(nodes: usize) -> Vec<u64> {
         let mut schedule = Schedule { nodes, ..Schedule::from_str("seed=1").unwrap() };
-        schedule.fault(24, 1, &mut Dice(1));
+        schedule.fault(24, 1, &mut SeededRng(1));
         let stops = schedule.actions.iter().filter(|(_, action)| action.word() == "stop");
         stops.map(|(at, _)| at - 1).collect()
     }

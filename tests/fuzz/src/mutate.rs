@@ -22,45 +22,45 @@ const NUMBERS: [u64; 14] = [
 ];
 
 /// A new input from one of `corpus` (not empty), at most `longest` bytes.
-pub fn mutate(corpus: &[Vec<u8>], longest: usize, dice: &mut StdRng) -> Vec<u8> {
-    let any = |dice: &mut StdRng| corpus[dice.random_range(0..corpus.len())].clone();
-    let mut input = any(dice);
-    for _ in 0..dice.random_range(1..=6) {
-        let at = dice.random_range(0..=input.len());
-        match dice.random_range(0..9) {
+pub fn mutate(corpus: &[Vec<u8>], longest: usize, rng: &mut StdRng) -> Vec<u8> {
+    let any = |rng: &mut StdRng| corpus[rng.random_range(0..corpus.len())].clone();
+    let mut input = any(rng);
+    for _ in 0..rng.random_range(1..=6) {
+        let at = rng.random_range(0..=input.len());
+        match rng.random_range(0..9) {
             // Nothing to change in nothing.
-            0..=3 if input.is_empty() => input.push(dice.random()),
-            0 => input[at.min(at.max(1) - 1)] ^= 1 << dice.random_range(0..8),
-            1 => input[at.min(at.max(1) - 1)] = dice.random(),
+            0..=3 if input.is_empty() => input.push(rng.random()),
+            0 => input[at.min(at.max(1) - 1)] ^= 1 << rng.random_range(0..8),
+            1 => input[at.min(at.max(1) - 1)] = rng.random(),
             2 => input.truncate(at),
             3 => {
-                let end = dice.random_range(at..=input.len());
+                let end = rng.random_range(at..=input.len());
                 input.drain(at..end.min(at + 64));
             }
-            4 => number(&mut input, at, dice),
+            4 => number(&mut input, at, rng),
             5 => {
                 // A piece of itself, again.
-                let end = dice.random_range(at..=input.len());
+                let end = rng.random_range(at..=input.len());
                 let piece = input[at..end.min(at + 256)].to_vec();
-                let to = dice.random_range(0..=input.len());
+                let to = rng.random_range(0..=input.len());
                 input.splice(to..to, piece);
             }
             6 => {
                 // The head of one, the tail of another.
-                let other = any(dice);
-                let from = dice.random_range(0..=other.len());
+                let other = any(rng);
+                let from = rng.random_range(0..=other.len());
                 input.truncate(at);
                 input.extend(&other[from..]);
             }
             7 => {
-                let other = any(dice);
-                let from = dice.random_range(0..=other.len());
-                let end = dice.random_range(from..=other.len());
+                let other = any(rng);
+                let from = rng.random_range(0..=other.len());
+                let end = rng.random_range(from..=other.len());
                 input.splice(at..at, other[from..end.min(from + 128)].iter().copied());
             }
             _ => {
-                let length = dice.random_range(1..=16);
-                let bytes: Vec<u8> = (0..length).map(|_| dice.random()).collect();
+                let length = rng.random_range(1..=16);
+                let bytes: Vec<u8> = (0..length).map(|_| rng.random()).collect();
                 input.splice(at..at, bytes);
             }
         }
@@ -71,11 +71,11 @@ pub fn mutate(corpus: &[Vec<u8>], longest: usize, dice: &mut StdRng) -> Vec<u8> 
 
 /// Writes an interesting number over what is there: of one to eight bytes, either
 /// end first, or as decimal digits.
-fn number(input: &mut Vec<u8>, at: usize, dice: &mut StdRng) {
-    let number = NUMBERS[dice.random_range(0..NUMBERS.len())];
-    let bytes = match dice.random_range(0..3) {
-        0 => number.to_be_bytes()[8 - (1 << dice.random_range(0..4))..].to_vec(),
-        1 => number.to_le_bytes()[..1 << dice.random_range(0..4)].to_vec(),
+fn number(input: &mut Vec<u8>, at: usize, rng: &mut StdRng) {
+    let number = NUMBERS[rng.random_range(0..NUMBERS.len())];
+    let bytes = match rng.random_range(0..3) {
+        0 => number.to_be_bytes()[8 - (1 << rng.random_range(0..4))..].to_vec(),
+        1 => number.to_le_bytes()[..1 << rng.random_range(0..4)].to_vec(),
         _ => number.to_string().into_bytes(),
     };
     let end = input.len().min(at + bytes.len());

@@ -69,9 +69,9 @@ fn what_is_kept_and_mutations_of_it() {
         }
         assert!(!inputs.is_empty(), "{} has nothing to start from", target.name);
         let (start, mut tried) = (Instant::now(), 0_u64);
-        let mut dice = StdRng::seed_from_u64(seed.wrapping_add(number));
+        let mut rng = StdRng::seed_from_u64(seed.wrapping_add(number));
         while start.elapsed() < share {
-            let input = mutate::mutate(&inputs, target.longest, &mut dice);
+            let input = mutate::mutate(&inputs, target.longest, &mut rng);
             run(target, &input, &format!("{seed}-{tried}"));
             tried += 1;
         }

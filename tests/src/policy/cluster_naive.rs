@@ -4,14 +4,14 @@ use std::net::IpAddr;
 
 use serde_json::Value;
 
-use super::naive::{Connection, Way, has_port, in_block, items, pod_at, selects, space_of};
+use super::naive::{Connection, Half, has_port, in_block, items, pod_at, selects, space_of};
 use super::objects::Objects;
 
 /// What a tier decides, if it decides: the lowest priority first, then the name.
 pub(super) fn tier(
     objects: &Objects,
     connection: Connection<'_>,
-    way: Way,
+    way: Half,
     pod: &Value,
     tier: &str,
 ) -> Option<bool> {
@@ -59,12 +59,13 @@ fn decide<'a>(
     objects: &Objects,
     rule: &'a Value,
     connection: Connection<'_>,
-    way: Way,
+    way: Half,
     subject: &Value,
 ) -> Option<&'a str> {
     let action = rule["action"].as_str().unwrap_or("Deny");
-    let address = if way == Way::Ingress { connection.from } else { connection.to };
-    let named_on = if way == Way::Ingress { Some(subject) } else { pod_at(objects, connection.to) };
+    let address = if way == Half::Ingress { connection.from } else { connection.to };
+    let named_on =
+        if way == Half::Ingress { Some(subject) } else { pod_at(objects, connection.to) };
     let (peers, protocols) = (items(&rule[way.peers()]), items(&rule["protocols"]));
     // Of an Accept, what makes no sense matches nothing; other rules then deny.
     let accept = action == "Accept";

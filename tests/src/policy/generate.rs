@@ -6,12 +6,12 @@ use std::net::IpAddr;
 use serde_json::{Value, json};
 
 use super::objects::{Objects, Plan, PodPlan, Step, key, pod};
-use crate::seeded_rng::Dice;
+use crate::seeded_rng::SeededRng;
 
 /// Makes worlds; the same seed makes the same.
 #[derive(Debug)]
 pub struct Generator {
-    pub(super) dice: Dice,
+    pub(super) rng: SeededRng,
     pub(super) plan: Plan,
     /// Also pods without an address, finished ones, and those on their node's network.
     odd_pods: bool,
@@ -26,8 +26,8 @@ pub struct Generator {
 impl Generator {
     /// Only pods that run, and policies that an API server takes.
     pub fn new(seed: u64, plan: Plan) -> Self {
-        let dice = Dice::seeded(seed);
-        Self { dice, plan, odd_pods: false, nonsense: false, cluster: false, made: 0 }
+        let rng = SeededRng::seeded(seed);
+        Self { rng, plan, odd_pods: false, nonsense: false, cluster: false, made: 0 }
     }
 
     /// With pods that are no end of any connection.
@@ -72,12 +72,12 @@ impl Generator {
             let pod = self.pod(&plan);
             objects.pods.push(pod);
         }
-        for _ in 0..self.dice.below(5) {
+        for _ in 0..self.rng.below(5) {
             let policy = self.policy();
             objects.take(&Step::Put(policy));
         }
         if self.cluster {
-            for _ in 0..self.dice.below(4) {
+            for _ in 0..self.rng.below(4) {
                 let policy = self.cluster_policy();
                 objects.take(&Step::Put(policy));
             }
@@ -87,7 +87,7 @@ impl Generator {
 
     /// Changes that happen next, mostly one.
     pub fn step(&mut self, objects: &Objects) -> Vec<Step> {
-        match self.dice.below(12) {
+        match self.rng.below(12) {
             0 | 1 => vec![self.relabel_pod(objects)],
             2 => vec![self.relabel_namespace(objects)],
             3 => self.recreate(objects),
@@ -115,11 +115,11 @@ impl Generator {
     }
 
     pub(super) fn one<'a, T>(&mut self, all: &'a [T]) -> &'a T {
-        &all[self.dice.below(all.len())]
+        &all[self.rng.below(all.len())]
     }
 
     pub(super) fn chance(&mut self, percent: usize) -> bool {
-        self.dice.below(100) < percent
+        self.rng.below(100) < percent
     }
 
     fn labels(&mut self, key: &str, values: &[&str]) -> BTreeMap<String, String> {
@@ -152,7 +152,7 @@ impl Generator {
         let mut pod = pod(plan, &format!("uid-{}", self.made), self.made, &labels);
         for list in ["containers", "initContainers"] {
             let mut ports = Vec::new();
-            for _ in 0..self.dice.below(3) {
+            for _ in 0..self.rng.below(3) {
                 let mut port = json!({
                     "name": *self.one(&["web", "alt", "x"]),
                     "containerPort": *self.one(&[80, 81]),
@@ -165,7 +165,7 @@ impl Generator {
             pod["spec"][list] = json!([{ "name": list.to_lowercase(), "ports": ports }]);
         }
         if self.odd_pods {
-            match self.dice.below(30) {
+            match self.rng.below(30) {
                 0 => pod["spec"]["hostNetwork"] = json!(true),
                 1 => pod["status"]["phase"] = json!("Succeeded"),
                 2 => pod["status"] = json!({ "phase": "Pending" }),
@@ -217,7 +217,7 @@ impl Generator {
             self.one(&pods).namespace.clone()
         };
         let mut spec = json!({ "podSelector": self.selector("pod") });
-        match self.dice.below(6) {
+        match self.rng.below(6) {
             0 => {}
             1 => spec["policyTypes"] = json!([]),
             2 => spec["policyTypes"] = json!(["Ingress"]),
@@ -225,11 +225,11 @@ impl Generator {
             _ => spec["policyTypes"] = json!(["Ingress", "Egress"]),
         }
         for (section, list) in [("ingress", "from"), ("egress", "to")] {
-            match self.dice.below(6) {
+            match self.rng.below(6) {
                 0 => {}
                 1 => spec[section] = json!([]),
                 _ => {
-                    let count = 1 + self.dice.below(2);
+                    let count = 1 + self.rng.below(2);
                     let rules: Vec<Value> = (0..count).map(|_| self.rule(list)).collect();
                     spec[section] = json!(rules);
                 }
@@ -240,26 +240,26 @@ impl Generator {
         }
         json!({
             "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
-            "metadata": { "name": format!("p{}", self.dice.below(6)), "namespace": namespace },
+            "metadata": { "name": format!("p{}", self.rng.below(6)), "namespace": namespace },
             "spec": spec,
         })
     }
 
     fn rule(&mut self, list: &str) -> Value {
         let mut rule = json!({});
-        match self.dice.below(8) {
+        match self.rng.below(8) {
             0 => {}
             1 => rule[list] = json!([]),
             _ => {
-                let count = 1 + self.dice.below(3);
+                let count = 1 + self.rng.below(3);
                 rule[list] = (0..count).map(|_| self.peer()).collect();
             }
         }
-        match self.dice.below(4) {
+        match self.rng.below(4) {
             0 => {}
             1 if self.chance(20) => rule["ports"] = json!([]),
             _ => {
-                let count = 1 + self.dice.below(3);
+                let count = 1 + self.rng.below(3);
                 rule["ports"] = (0..count).map(|_| self.port()).collect();
             }
         }
@@ -268,7 +268,7 @@ impl Generator {
 
     fn peer(&mut self) -> Value {
         if self.nonsense && self.chance(4) {
-            return match self.dice.below(5) {
+            return match self.rng.below(5) {
                 0 => json!({}),
                 1 => json!({ "ipBlock": { "cidr": "10.0.0.0/99" } }),
                 2 => json!({ "ipBlock": { "cidr": "10.0.0.0/8", "except": ["nowhere"] } }),
@@ -277,7 +277,7 @@ impl Generator {
                     { "key": "app", "operator": "Like", "values": ["w"] }] } }),
             };
         }
-        match self.dice.below(7) {
+        match self.rng.below(7) {
             0 | 1 => json!({ "podSelector": self.selector("pod") }),
             2 | 3 => json!({ "namespaceSelector": self.selector("namespace") }),
             4 => json!({
@@ -288,7 +288,7 @@ impl Generator {
                 let mut block = json!({ "cidr": self.block() });
                 if self.chance(50) {
                     let except: Vec<String> =
-                        (0..=self.dice.below(2)).map(|_| self.block()).collect();
+                        (0..=self.rng.below(2)).map(|_| self.block()).collect();
                     block["except"] = json!(except);
                 }
                 json!({ "ipBlock": block })
@@ -327,12 +327,12 @@ impl Generator {
             selector["matchLabels"] = json!(labels);
         }
         if self.chance(50) {
-            let expressions: Vec<Value> = (0..=self.dice.below(2))
+            let expressions: Vec<Value> = (0..=self.rng.below(2))
                 .map(|_| {
                     let operator = *self.one(&["In", "NotIn", "Exists", "DoesNotExist"]);
                     let mut one = json!({ "key": *self.one(keys), "operator": operator });
                     if operator.ends_with("In") {
-                        let count = 1 + self.dice.below(3);
+                        let count = 1 + self.rng.below(3);
                         let listed: Vec<&str> = (0..count).map(|_| *self.one(values)).collect();
                         one["values"] = json!(listed);
                     }
@@ -346,7 +346,7 @@ impl Generator {
 
     fn port(&mut self) -> Value {
         if self.nonsense && self.chance(6) {
-            return match self.dice.below(6) {
+            return match self.rng.below(6) {
                 0 => json!({ "port": 81, "endPort": 80 }),
                 1 => json!({ "port": 0 }),
                 2 => json!({ "port": "" }),
@@ -359,7 +359,7 @@ impl Generator {
         if self.chance(75) {
             port["protocol"] = json!(*self.one(&["TCP", "UDP", "SCTP"]));
         }
-        match self.dice.below(7) {
+        match self.rng.below(7) {
             0 => {}
             1 | 2 => port["port"] = json!(*self.one(&["web", "alt", "x"])),
             3 => {

@@ -21,30 +21,30 @@ impl Generator {
         });
         for (section, list) in [("ingress", "from"), ("egress", "to")] {
             let rules: Vec<Value> =
-                (0..self.dice.below(4)).map(|_| self.cluster_rule(list)).collect();
+                (0..self.rng.below(4)).map(|_| self.cluster_rule(list)).collect();
             if !rules.is_empty() {
                 spec[section] = json!(rules);
             }
         }
         json!({
             "apiVersion": "policy.networking.k8s.io/v1alpha2", "kind": "ClusterNetworkPolicy",
-            "metadata": { "name": format!("c{}", self.dice.below(5)) },
+            "metadata": { "name": format!("c{}", self.rng.below(5)) },
             "spec": spec,
         })
     }
 
     fn cluster_rule(&mut self, list: &str) -> Value {
-        let count = 1 + self.dice.below(2);
+        let count = 1 + self.rng.below(2);
         let peers: Vec<Value> = (0..count).map(|_| self.cluster_peer(list == "to")).collect();
         let on_nodes = |peer: &Value| peer["networks"].is_array() || peer["nodes"].is_object();
         let names_mean_something = !peers.iter().any(on_nodes);
         let mut rule = json!({
-            "name": format!("rule {}", self.dice.below(9)),
+            "name": format!("rule {}", self.rng.below(9)),
             "action": *self.one(&["Accept", "Deny", "Pass"]),
         });
         rule[list] = json!(peers);
         if self.chance(60) {
-            let count = 1 + self.dice.below(2);
+            let count = 1 + self.rng.below(2);
             let protocols: Vec<Value> =
                 (0..count).map(|_| self.cluster_protocol(names_mean_something)).collect();
             rule["protocols"] = json!(protocols);
@@ -54,7 +54,7 @@ impl Generator {
 
     fn cluster_peer(&mut self, egress: bool) -> Value {
         if self.nonsense && self.chance(3) {
-            return match self.dice.below(4) {
+            return match self.rng.below(4) {
                 0 => json!({}),
                 1 => json!({ "planets": {} }),
                 2 if egress => json!({ "networks": ["10.0.0.0/8", "nowhere"] }),
@@ -64,7 +64,7 @@ impl Generator {
                 }
             };
         }
-        match self.dice.below(if egress { 6 } else { 4 }) {
+        match self.rng.below(if egress { 6 } else { 4 }) {
             0 | 1 => json!({ "namespaces": self.selector("namespace") }),
             2 | 3 => json!({ "pods": {
                 "namespaceSelector": self.selector("namespace"),
@@ -72,8 +72,7 @@ impl Generator {
             } }),
             4 => json!({ "nodes": self.selector("node") }),
             _ => {
-                let networks: Vec<String> =
-                    (0..=self.dice.below(2)).map(|_| self.block()).collect();
+                let networks: Vec<String> = (0..=self.rng.below(2)).map(|_| self.block()).collect();
                 json!({ "networks": networks })
             }
         }
@@ -82,7 +81,7 @@ impl Generator {
     fn cluster_protocol(&mut self, names: bool) -> Value {
         let kind = *self.one(&["tcp", "udp", "sctp"]);
         if self.nonsense && self.chance(3) {
-            return match self.dice.below(3) {
+            return match self.rng.below(3) {
                 0 => json!({ kind: {} }),
                 1 => json!({ "icmp": {} }),
                 _ => {
@@ -90,7 +89,7 @@ impl Generator {
                 }
             };
         }
-        match self.dice.below(5) {
+        match self.rng.below(5) {
             0 if names => json!({ "destinationNamedPort": *self.one(&["web", "alt", "x"]) }),
             1 => {
                 let (start, end) = *self.one(&[(1, 80), (80, 81), (81, 65535)]);

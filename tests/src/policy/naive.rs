@@ -27,14 +27,14 @@ pub struct Connection<'a> {
 
 /// Which half of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Way {
+pub enum Half {
     /// Reaching the destination.
     Ingress,
     /// Leaving the source.
     Egress,
 }
 
-impl Way {
+impl Half {
     pub(super) fn rules(self) -> &'static str {
         if self == Self::Ingress { "ingress" } else { "egress" }
     }
@@ -46,18 +46,18 @@ impl Way {
 
 /// True if all policies together allow it.
 pub fn allowed(objects: &Objects, connection: Connection<'_>) -> bool {
-    half(objects, connection, Way::Egress) && half(objects, connection, Way::Ingress)
+    half(objects, connection, Half::Egress) && half(objects, connection, Half::Ingress)
 }
 
 /// True if one half allows it.
-pub fn half(objects: &Objects, connection: Connection<'_>, way: Way) -> bool {
+pub fn half(objects: &Objects, connection: Connection<'_>, way: Half) -> bool {
     let (subject, other) = match way {
-        Way::Ingress => (connection.to, connection.from),
-        Way::Egress => (connection.from, connection.to),
+        Half::Ingress => (connection.to, connection.from),
+        Half::Egress => (connection.from, connection.to),
     };
     let Some(pod) = pod_at(objects, subject) else { return true };
     let own_node = is_on(objects, pod, other);
-    if own_node && way == Way::Ingress {
+    if own_node && way == Half::Ingress {
         return true;
     }
     if let Some(answer) = cluster_naive::tier(objects, connection, way, pod, "Admin") {
@@ -90,15 +90,15 @@ pub fn half(objects: &Objects, connection: Connection<'_>, way: Way) -> bool {
     cluster_naive::tier(objects, connection, way, pod, "Baseline").unwrap_or(true)
 }
 
-fn isolates(spec: &Value, way: Way) -> bool {
+fn isolates(spec: &Value, way: Half) -> bool {
     let types = items(&spec["policyTypes"]);
     if types.is_empty() {
-        return way == Way::Ingress || !items(&spec["egress"]).is_empty();
+        return way == Half::Ingress || !items(&spec["egress"]).is_empty();
     }
     if types.iter().any(|one| one != "Ingress" && one != "Egress") {
         return true;
     }
-    types.iter().any(|one| one == if way == Way::Ingress { "Ingress" } else { "Egress" })
+    types.iter().any(|one| one == if way == Half::Ingress { "Ingress" } else { "Egress" })
 }
 
 fn rule_matches(
@@ -106,14 +106,15 @@ fn rule_matches(
     policy: &Value,
     rule: &Value,
     connection: Connection<'_>,
-    way: Way,
+    way: Half,
     subject: &Value,
 ) -> bool {
-    let peer = if way == Way::Ingress { connection.from } else { connection.to };
+    let peer = if way == Half::Ingress { connection.from } else { connection.to };
     let peers = items(&rule[way.peers()]);
     let ports = items(&rule["ports"]);
     // Names are those of the destination pod.
-    let named_on = if way == Way::Ingress { Some(subject) } else { pod_at(objects, connection.to) };
+    let named_on =
+        if way == Half::Ingress { Some(subject) } else { pod_at(objects, connection.to) };
     (peers.is_empty() || peers.iter().any(|one| peer_matches(objects, policy, one, peer)))
         && (ports.is_empty() || ports.iter().any(|one| port_matches(one, connection, named_on)))
 }

@@ -8,9 +8,9 @@ use anyhow::{Context, anyhow, ensure};
 use weft_lab::netns::Netns;
 use weft_lab::topology::PodPlan;
 use weft_proto::api::Reason;
-use weft_tests::captured_log::{told, took};
+use weft_tests::captured_log::{record_fault, took};
 use weft_tests::conditions::SOON;
-use weft_tests::seeded_rng::Dice;
+use weft_tests::seeded_rng::SeededRng;
 use weft_tests::{Cluster, Node, PATIENCE, Pod, Result, audit, env, wait_until};
 
 use crate::faults::common::{audit_all, opinion};
@@ -23,11 +23,16 @@ fn join<T: Send>(work: Vec<impl FnOnce() -> Result<T> + Send>) -> Result<Vec<T>>
 }
 
 /// One sandbox, attached and detached in the orders a runtime may use.
-fn same_key(node: &Node, plan: &PodPlan, dice: &mut Dice, rounds: usize) -> Result<Option<Pod>> {
+fn same_key(
+    node: &Node,
+    plan: &PodPlan,
+    rng: &mut SeededRng,
+    rounds: usize,
+) -> Result<Option<Pod>> {
     let shim = node.shim();
     let mut attached: Option<Pod> = None;
     for _ in 0..rounds {
-        let (verbs, again) = match dice.below(5) {
+        let (verbs, again) = match rng.below(5) {
             0 => (["DEL", "ADD"].as_slice(), 0),
             1 => (["DEL", "DEL", "ADD"].as_slice(), 0),
             2 => (["ADD", "ADD"].as_slice(), 1),
@@ -50,9 +55,9 @@ fn same_key(node: &Node, plan: &PodPlan, dice: &mut Dice, rounds: usize) -> Resu
                 }
             }
         }
-        if dice.below(3) == 0 {
+        if rng.below(3) == 0 {
             // The released device of the last round goes about now.
-            std::thread::sleep(Duration::from_millis(dice.below(120) as u64));
+            std::thread::sleep(Duration::from_millis(rng.below(120) as u64));
         }
     }
     Ok(attached)
@@ -60,7 +65,7 @@ fn same_key(node: &Node, plan: &PodPlan, dice: &mut Dice, rounds: usize) -> Resu
 
 #[test]
 fn the_same_key_again_and_again_leaks_nothing() -> Result {
-    let mut dice = Dice::new("the_same_key_again");
+    let mut rng = SeededRng::new("the_same_key_again");
     let cluster = Cluster::builder().nodes(2).start()?;
     let node = cluster.node(1);
     let far = cluster.node(2).add_pod()?;
@@ -79,8 +84,8 @@ fn the_same_key_again_and_again_leaks_nothing() -> Result {
     let work: Vec<_> = plans
         .iter()
         .map(|plan| {
-            let mut dice = dice.split();
-            move || same_key(node, plan, &mut dice, 8)
+            let mut rng = rng.split();
+            move || same_key(node, plan, &mut rng, 8)
         })
         .collect();
     let pods: Vec<_> = join(work)?.into_iter().flatten().collect();
@@ -99,7 +104,7 @@ fn the_same_key_again_and_again_leaks_nothing() -> Result {
 
 /// Pods come and go on a node until told to stop. What fails is undone as a
 /// runtime would: DEL, and once more while that fails.
-fn churn(node: &Node, stop: &AtomicBool, dice: &mut Dice) -> Result<Vec<Pod>> {
+fn churn(node: &Node, stop: &AtomicBool, rng: &mut SeededRng) -> Result<Vec<Pod>> {
     let mut pods: Vec<Pod> = Vec::new();
     let (mut done, mut failed) = (0, 0);
     let detach = |plan: &PodPlan| -> Result {
@@ -107,8 +112,8 @@ fn churn(node: &Node, stop: &AtomicBool, dice: &mut Dice) -> Result<Vec<Pod>> {
         Netns::named(&plan.netns).delete()
     };
     while !stop.load(Ordering::Relaxed) {
-        if pods.len() > 6 || (!pods.is_empty() && dice.below(2) == 0) {
-            let gone = pods.swap_remove(dice.below(pods.len()));
+        if pods.len() > 6 || (!pods.is_empty() && rng.below(2) == 0) {
+            let gone = pods.swap_remove(rng.below(pods.len()));
             detach(&gone.plan)?;
             continue;
         }
@@ -153,8 +158,8 @@ fn whole(cluster: &mut Cluster, pods: &[Vec<Pod>]) -> Result {
 /// the last of it till all was whole.
 fn under_churn(
     cluster: &mut Cluster,
-    dice: &mut Dice,
-    havoc: impl FnOnce(&mut Cluster, &mut Dice) -> Result,
+    rng: &mut SeededRng,
+    havoc: impl FnOnce(&mut Cluster, &mut SeededRng) -> Result,
 ) -> Result<Duration> {
     // A second view of the nodes for the churning threads: names only.
     let views: Vec<_> = cluster.nodes().iter().map(Node::view).collect();
@@ -163,11 +168,11 @@ fn under_churn(
         let workers: Vec<_> = views
             .iter()
             .map(|node| {
-                let (mut dice, stop) = (dice.split(), &stop);
-                scope.spawn(move || churn(node, stop, &mut dice))
+                let (mut rng, stop) = (rng.split(), &stop);
+                scope.spawn(move || churn(node, stop, &mut rng))
             })
             .collect();
-        let done = havoc(cluster, dice);
+        let done = havoc(cluster, rng);
         stop.store(true, Ordering::Relaxed);
         let pods: Result<Vec<_>> = workers
             .into_iter()
@@ -182,19 +187,19 @@ fn under_churn(
 
 #[test]
 fn kill_9_at_random_moments_under_churn() -> Result {
-    let mut dice = Dice::new("kill_9");
+    let mut rng = SeededRng::new("kill_9");
     let kills = env::number("WEFT_KILLS").unwrap_or(60);
     let mut cluster = Cluster::builder().start()?;
-    let settled = under_churn(&mut cluster, &mut dice, |cluster, dice| {
+    let settled = under_churn(&mut cluster, &mut rng, |cluster, rng| {
         for _ in 0..kills {
-            let number = 1 + dice.below(3);
+            let number = 1 + rng.below(3);
             // From the first instruction to an agent at work.
-            std::thread::sleep(Duration::from_millis(dice.below(350) as u64));
+            std::thread::sleep(Duration::from_millis(rng.below(350) as u64));
             cluster.node_mut(number).start()?;
         }
         Ok(())
     })?;
-    told(
+    record_fault(
         &format!("{kills} times kill -9 of some agent at a random moment, pods come and go"),
         "leases, interfaces, routes, neighbours, rules and addresses inside pods agree, none twice",
         &format!("ready, audited and all reached {} after the last", took(settled)),
@@ -204,10 +209,10 @@ fn kill_9_at_random_moments_under_churn() -> Result {
 
 #[test]
 fn frozen_agents_and_a_dead_cluster_under_churn() -> Result {
-    let mut dice = Dice::new("frozen");
+    let mut rng = SeededRng::new("frozen");
     let mut cluster = Cluster::builder().start()?;
-    let settled = under_churn(&mut cluster, &mut dice, |cluster, dice| {
-        let number = 1 + dice.below(3);
+    let settled = under_churn(&mut cluster, &mut rng, |cluster, rng| {
+        let number = 1 + rng.below(3);
         let name = cluster.node(number).plan.name.clone();
         cluster.node(number).freeze()?;
         let missed = wait_until(&format!("{name} to be taken for dead"), SOON, || {
@@ -218,15 +223,15 @@ fn frozen_agents_and_a_dead_cluster_under_churn() -> Result {
         for node in 1..=3 {
             cluster.node_mut(node).kill9()?;
         }
-        let first = dice.below(3);
+        let first = rng.below(3);
         for step in [0, 2, 1] {
-            std::thread::sleep(Duration::from_millis(dice.below(700) as u64));
+            std::thread::sleep(Duration::from_millis(rng.below(700) as u64));
             cluster.node_mut(1 + (first + step) % 3).start()?;
         }
         cluster.wait_ready()?;
         Ok(())
     })?;
-    told(
+    record_fault(
         "an agent stopped until it was taken for dead, then all killed and started one by one, pods \
          come and go",
         "as above",

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use weft_proto::api::{Condition, Health, Reason};
-use weft_tests::captured_log::{told, took};
+use weft_tests::captured_log::{record_fault, took};
 use weft_tests::conditions::found;
 use weft_tests::{Cluster, Node, Result, wait_until};
 
@@ -97,7 +97,7 @@ fn a_blocked_tunnel_is_named_on_both_sides() -> Result {
     }
     let well = start.elapsed();
     cluster.assert_reachable(&pods)?;
-    told(
+    record_fault(
         "the port of the tunnel blocked between two nodes",
         &format!("both say so after {}", took(named)),
         &format!("well {} after the port was open", took(well)),
@@ -223,7 +223,7 @@ fn a_node_that_only_the_mesh_misses_is_not_removed() -> Result {
         ensure!([200, 404].contains(&answer.code), "{} {}", answer.code, answer.text());
         Ok(true)
     })?;
-    told(
+    record_fault(
         "the port of the mesh blocked towards one node",
         &format!(
             "all name the port after {}; nobody removes the node while it lives",

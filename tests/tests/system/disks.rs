@@ -14,7 +14,7 @@ use nix::sched::{CloneFlags, unshare};
 use serde_json::json;
 use weft_proto::api::Reason;
 use weft_tests::apiserver::objects;
-use weft_tests::captured_log::{told, took};
+use weft_tests::captured_log::{record_fault, took};
 use weft_tests::conditions::{SOON, found, wait_condition};
 use weft_tests::{Cluster, PATIENCE, Pod, Result, audit, wait_until};
 
@@ -120,7 +120,7 @@ fn a_full_run_directory_loses_nothing() -> Result {
         audit::wait_exactly(node, &pods.iter().collect::<Vec<_>>())?;
         cluster.assert_unique(&pods)?;
         cluster.assert_reachable(&pods)?;
-        told(
+        record_fault(
             "run directory full, the agent killed and started on it",
             "no address is given out that is not written down; DELs are not forgotten",
             &format!("ready {} after a start with space", took(ready)),
@@ -192,7 +192,7 @@ fn a_full_state_directory_stops_only_new_decisions() -> Result {
         for node in cluster.nodes() {
             ensure!(!node.log().contains("panicked"), "{}", node.log());
         }
-        told(
+        record_fault(
             "state directories full",
             "pods start from blocks already owned",
             &format!("decisions again {} after there was space", took(repaired)),
@@ -265,7 +265,7 @@ fn a_read_only_state_directory_is_named() -> Result {
         ensure!(log.contains("STATE_DIR") && !log.contains("panicked"), "{log}");
         remount("rw")?;
         let ready = node.restart()?;
-        told(
+        record_fault(
             "state directory read-only at the start",
             "the agent ends, and names `STATE_DIR`",
             &format!("ready {} after a start where it can write", took(ready)),
@@ -317,7 +317,7 @@ fn a_state_directory_that_becomes_read_only_is_named() -> Result {
         })?;
         let peers = std::fs::read_to_string(state.join("peers.json"))?;
         ensure!(peers.contains(&cluster.node(2).plan.address.to_string()), "{peers}");
-        told(
+        record_fault(
             "state directory read-only under a running agent",
             "nodes join, pods start; `StateDirUnwritable`",
             &format!("written again {} after it could be", took(repaired)),

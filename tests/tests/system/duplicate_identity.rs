@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use weft_proto::api::Reason;
-use weft_tests::captured_log::{told, took};
+use weft_tests::captured_log::{record_fault, took};
 use weft_tests::conditions::{found, wait_condition, wait_no_condition};
 use weft_tests::{Cluster, Node, Result};
 
@@ -86,7 +86,7 @@ fn a_copy_of_a_node_gives_out_nothing_beside_the_original() -> Result {
     pods.extend(cluster.add_pods_on(&[COPY, COPY])?);
     cluster.assert_unique(&pods)?;
     cluster.assert_reachable(&pods)?;
-    told(
+    record_fault(
         "a copy of a node's disk started beside the node, under its name",
         "the copy gives out no address, the original goes on",
         &format!("in its place by itself {} after its end, with QUARANTINE=15s", took(serves)),

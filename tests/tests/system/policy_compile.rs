@@ -18,7 +18,7 @@ use weft_proto::settings::UnknownPods;
 use weft_tests::env;
 use weft_tests::policy::naive::{self, Connection};
 use weft_tests::policy::{Generator, Objects, PORTS, PROTOCOLS, Plan, Step, cases, key};
-use weft_tests::seeded_rng::Dice;
+use weft_tests::seeded_rng::SeededRng;
 
 /// Worlds of one history: one from nothing, the others by a step each.
 const STEPS: usize = 6;
@@ -196,7 +196,7 @@ impl Cluster {
     }
 
     /// Takes steps, in an order in which they may arrive, and checks every delta.
-    fn take(&mut self, steps: &[Step], objects: &Objects, dice: &mut Dice) {
+    fn take(&mut self, steps: &[Step], objects: &Objects, rng: &mut SeededRng) {
         for (name, world) in &mut self.nodes {
             let mut changes: Vec<Change> = steps
                 .iter()
@@ -206,10 +206,10 @@ impl Cluster {
                 })
                 .collect();
             // Leases come and go at any time between.
-            let at = dice.below(changes.len() + 1);
+            let at = rng.below(changes.len() + 1);
             changes.insert(at, Change::AllLocal(leases(objects, name, &self.strangers)));
             let mut old = world.state().clone();
-            if dice.below(2) == 0 {
+            if rng.below(2) == 0 {
                 let delta = world.apply_all(changes);
                 patch(&mut old, &delta);
             } else {
@@ -265,7 +265,7 @@ impl Cluster {
         half(connection.from, true) && half(connection.to, false)
     }
 
-    fn check_cells(&self, objects: &Objects, plan: &Plan, dice: &mut Dice) -> usize {
+    fn check_cells(&self, objects: &Objects, plan: &Plan, rng: &mut SeededRng) -> usize {
         let mut node_of = BTreeMap::new();
         let mut ends = Vec::new();
         for (pod, ips) in live(objects) {
@@ -279,7 +279,7 @@ impl Cluster {
         }
         ends.extend(plan.nodes.iter().flat_map(|node| &node.addresses));
         ends.extend(&plan.outside);
-        let explained = dice.below(7);
+        let explained = rng.below(7);
         let mut cells = 0;
         for &from in &ends {
             for &to in ends.iter().filter(|to| to.is_ipv4() == from.is_ipv4()) {
@@ -327,29 +327,29 @@ fn history(seed: u64) -> usize {
     if seed.is_multiple_of(5) {
         generator = generator.nonsense();
     }
-    let mut dice = Dice::seeded(seed ^ 0x5eed);
+    let mut rng = SeededRng::seeded(seed ^ 0x5eed);
     let mut objects = generator.world();
     let mut cluster = Cluster::new(&plan);
     // Policies before pods, and pods before policies.
     let mut first: Vec<Step> = objects.all().cloned().map(Step::Put).collect();
     for i in (1..first.len()).rev() {
-        first.swap(i, dice.below(i + 1));
+        first.swap(i, rng.below(i + 1));
     }
-    cluster.take(&first, &objects, &mut dice);
+    cluster.take(&first, &objects, &mut rng);
     let mut cells = 0;
     for step in 0..STEPS {
         if step > 0 {
             let steps = generator.step(&objects);
             steps.iter().for_each(|step| objects.take(step));
-            if dice.below(3) == 0 {
-                let pod = &objects.pods[dice.below(objects.pods.len())];
+            if rng.below(3) == 0 {
+                let pod = &objects.pods[rng.below(objects.pods.len())];
                 cluster.strangers.insert(pod["metadata"]["uid"].as_str().unwrap().to_owned());
             } else {
                 cluster.strangers.clear();
             }
-            cluster.take(&steps, &objects, &mut dice);
+            cluster.take(&steps, &objects, &mut rng);
         }
-        cells += cluster.check_cells(&objects, &plan, &mut dice);
+        cells += cluster.check_cells(&objects, &plan, &mut rng);
         cluster.check_from_scratch(&objects);
     }
     cells
@@ -358,7 +358,7 @@ fn history(seed: u64) -> usize {
 #[test]
 fn random_worlds_mean_what_the_api_says() {
     let worlds: u64 = env::number("WEFT_WORLDS").unwrap_or(2_000);
-    let first = env::number("WEFT_SEED").unwrap_or_else(|| Dice::new("policy").word() >> 32);
+    let first = env::number("WEFT_SEED").unwrap_or_else(|| SeededRng::new("policy").word() >> 32);
     let histories = worlds.div_ceil(STEPS as u64);
     let threads = std::thread::available_parallelism().map_or(2, |n| n.get() as u64);
     println!("seeds {first} to {}, {STEPS} worlds each", first + histories - 1);
@@ -385,17 +385,17 @@ fn every_field_and_every_pair_of_fields() {
     let plan = Plan::nine(true, true);
     let (mut objects, cases) = cases(&plan);
     assert!(cases.len() >= 200);
-    let mut dice = Dice::seeded(1);
+    let mut rng = SeededRng::seeded(1);
     let mut cluster = Cluster::new(&plan);
     let first: Vec<Step> = objects.all().cloned().map(Step::Put).collect();
-    cluster.take(&first, &objects, &mut dice);
+    cluster.take(&first, &objects, &mut rng);
     let mut refused = 0;
     let mut expected_of_all = BTreeSet::new();
     // Each case follows from the one before by an update of the policy.
     for case in &cases {
         let step = Step::Put(case.policy.clone());
         objects.take(&step);
-        cluster.take(&[step], &objects, &mut dice);
+        cluster.take(&[step], &objects, &mut rng);
         let node_of: BTreeMap<IpAddr, String> = plan
             .pods
             .iter()

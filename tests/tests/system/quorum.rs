@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use weft_proto::api::Reason;
-use weft_tests::captured_log::{told, took};
+use weft_tests::captured_log::{record_fault, took};
 use weft_tests::conditions::{wait_condition, wait_no_condition};
 use weft_tests::{Cluster, PATIENCE, Result, wait_until};
 
@@ -85,7 +85,7 @@ fn a_node_that_was_cut_off_has_one_ledger_with_the_others_again() -> Result {
     let ledger = cluster.wait_one_ledger()?;
     let reached = cluster.assert_reachable(&pods)?;
     wait_no_condition(cluster.node(3), &Reason::NoUnderlay)?;
-    told(
+    record_fault(
         "a node cut off, then connected again",
         "pods start on both sides, from blocks owned there",
         &format!(
@@ -144,7 +144,7 @@ fn a_node_that_could_not_leave_keeps_its_pods_addresses() -> Result {
         cluster.node_mut(other).start()?;
     }
     let ready = cluster.wait_ready()?;
-    told(
+    record_fault(
         "`DELETE /peer` without a majority, then a restart",
         "no pod gets an address of blocks that may be gone",
         &format!("ready {} after the other voters had started", took(ready)),

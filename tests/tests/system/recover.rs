@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use weft_tests::captured_log::{told, took};
+use weft_tests::captured_log::{record_fault, took};
 use weft_tests::{Cluster, Node, Pod, Result, binaries, wait_until};
 
 use crate::faults::common::TOO_MANY;
@@ -117,7 +117,7 @@ fn a_survivor_founds_consensus_again_and_keeps_its_blocks() -> Result {
     }
     let ends = [pods[0].clone(), pods[pods.len() - 2].clone(), pods[pods.len() - 1].clone()];
     cluster.assert_reachable(&ends)?;
-    told(
+    record_fault(
         "most voters lost for good",
         "`agent recover` on a survivor keeps all blocks and leases",
         &format!("a new block {} after the recovery", took(granted)),

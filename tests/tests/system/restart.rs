@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result as AnyResult, ensure};
 use weft_proto::api::{LeaseInfo, Reason};
-use weft_tests::captured_log::{told, took};
+use weft_tests::captured_log::{record_fault, took};
 use weft_tests::conditions::{SOON, wait_condition};
 use weft_tests::pinger::Pinger;
 use weft_tests::stream::Steady;
@@ -115,7 +115,7 @@ fn a_living_node_that_was_removed_comes_back_with_its_pods() -> Result {
         pods[0].wait_ping(pod.address(), SOON)?;
         pod.wait_ping(pods[0].address(), SOON)?;
     }
-    told(
+    record_fault(
         "a living node removed with `rmpeer` (forced)",
         "it joins again, and gets its blocks back",
         &format!("its pods reached {} after the removal", took(start.elapsed())),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use serde_json::json;
 use weft_proto::api::Reason;
-use weft_tests::captured_log::{told, took};
+use weft_tests::captured_log::{record_fault, took};
 use weft_tests::conditions::{found, wait_condition};
 use weft_tests::{Cluster, Node, Result, wait_until};
 
@@ -104,7 +104,7 @@ fn three_of_five_voters_are_removed_at_once_and_then_again() -> Result {
         here.iter().map(|n| Ok(cluster.node(*n).status()?.node.cluster)).collect::<Result<_>>()?;
     ensure!(ids.len() == 1, "one cluster: {ids:?}");
     cluster.assert_unique(&pods)?;
-    told(
+    record_fault(
         "three of five voters' machines removed at once, their Nodes later; then again",
         "pods run; the survivors go on by themselves",
         &format!("new blocks {} after the Nodes were deleted", figures.join(" and ")),

@@ -50,7 +50,7 @@ pub(crate) struct Network {
 const APPENDED: Duration = Duration::from_millis(1500);
 
 /// The way to one seat.
-struct Way {
+struct SeatClient {
     network: Network,
     target: RaftId,
     seat: Seat,
@@ -58,7 +58,7 @@ struct Way {
 
 /// The engine's messages to one seat.
 pub(crate) struct Wire {
-    way: Arc<Way>,
+    way: Arc<SeatClient>,
     late: Option<Late>,
 }
 
@@ -86,7 +86,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Wire;
 
     async fn new_client(&mut self, target: RaftId, node: &Seat) -> Wire {
-        let way = Way { network: self.clone(), target, seat: node.clone() };
+        let way = SeatClient { network: self.clone(), target, seat: node.clone() };
         Wire { way: Arc::new(way), late: None }
     }
 }
@@ -94,7 +94,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 type WireResult<T, E = openraft::error::Infallible> =
     Result<T, RPCError<RaftId, Seat, RaftError<RaftId, E>>>;
 
-impl Way {
+impl SeatClient {
     /// Sends what an engine whose log reaches `reach` has to say. One that a recovery left
     /// behind says no more: who listened would take it for its leader, and not hear of
     /// those who count.

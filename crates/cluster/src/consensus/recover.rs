@@ -63,7 +63,7 @@ pub enum RecoverError {
          asked yet (that takes three seconds after a start): recover on another survivor, or settle \
          first which of the two is to be this node (`agent status`)"
     )]
-    Copied,
+    DuplicateIdentity,
     /// No ledger to keep.
     #[error(
         "this node knows no ledger: recover from a node that was a member, or let the cluster be founded as usual"
@@ -91,7 +91,7 @@ impl Core {
     pub(crate) async fn recover(&self, at: u64) -> Result<u64, RecoverError> {
         let _one = self.voting.starting.lock().await;
         if self.is_silent() {
-            return Err(RecoverError::Copied);
+            return Err(RecoverError::DuplicateIdentity);
         }
         let status = self.status();
         let votes = matches!(status.role.as_str(), "leader" | "voter");

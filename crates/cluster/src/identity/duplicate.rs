@@ -24,7 +24,7 @@ use crate::consensus::ConsensusHandle;
 use crate::leases::{ASKING, Gate, IpamService};
 use weft_host::rate_limit::LogDedup;
 use weft_host::{files, machine};
-use weft_mesh::{Copied, MeshHandle};
+use weft_mesh::{DuplicateIdentity, MeshHandle};
 
 /// Name of the file in STATE_DIR.
 const FILE: &str = "copied.json";
@@ -36,12 +36,12 @@ pub const HINT: &str = "decide which machine is to be this node, and stop the ot
      in: they do when the other has been silent for QUARANTINE";
 
 /// What an earlier life was told.
-pub fn recall(state_dir: &Path) -> Option<Copied> {
+pub fn recall(state_dir: &Path) -> Option<DuplicateIdentity> {
     let path = state_dir.join(FILE);
     files::read_json_or_none(&path, "it counts as absent")
 }
 
-fn keep(state_dir: &Path, copied: Option<&Copied>) -> std::io::Result<()> {
+fn keep(state_dir: &Path, copied: Option<&DuplicateIdentity>) -> std::io::Result<()> {
     let path = state_dir.join(FILE);
     match copied {
         Some(copied) => files::replace_json(&path, copied),
@@ -90,7 +90,7 @@ impl Kept {
 }
 
 /// The sentence of everything that is refused for it.
-fn refusal(node: &str, copied: &Copied) -> String {
+fn refusal(node: &str, copied: &DuplicateIdentity) -> String {
     format!(
         "node `{node}` gives out no addresses here: another machine runs with a copy of its state \
          directory, and the pods of both would get the same ones. LogDedup by {}; {HINT}",
@@ -101,7 +101,7 @@ fn refusal(node: &str, copied: &Copied) -> String {
 /// What others think of this node.
 pub trait Standing: Send + Sync {
     /// Told whenever this node has to give way to another machine, or need not any more.
-    fn copied(&self) -> watch::Receiver<Option<Copied>>;
+    fn duplicate_identity(&self) -> watch::Receiver<Option<DuplicateIdentity>>;
     /// Some peer has let this node in for sure.
     fn is_admitted(&self) -> bool;
     /// Who has let it in for sure, or refused it as a copy.
@@ -109,8 +109,8 @@ pub trait Standing: Send + Sync {
 }
 
 impl Standing for MeshHandle {
-    fn copied(&self) -> watch::Receiver<Option<Copied>> {
-        Self::copied(self)
+    fn duplicate_identity(&self) -> watch::Receiver<Option<DuplicateIdentity>> {
+        Self::duplicate_identity(self)
     }
 
     fn is_admitted(&self) -> bool {
@@ -144,7 +144,7 @@ impl Guard {
     /// others to ask does so first.
     pub fn close(&self, me: NodeId) {
         let others = self.consensus.ledger().members().any(|(node, _)| node != me);
-        if others || self.mesh.copied().borrow().is_some() {
+        if others || self.mesh.duplicate_identity().borrow().is_some() {
             self.consensus.set_silent(true);
             self.ipam.set_gate(Gate::Asking);
         }
@@ -169,9 +169,9 @@ impl Guard {
     }
 
     /// Runs as long as the agent. `show` is told of every change.
-    pub async fn run(self, show: impl Fn(Option<&Copied>)) {
+    pub async fn run(self, show: impl Fn(Option<&DuplicateIdentity>)) {
         let start = Instant::now();
-        let mut copied = self.mesh.copied();
+        let mut copied = self.mesh.duplicate_identity();
         let mut admission = AdmissionState::new(self.ipam.gate() == Gate::Asking);
         let mut shown = None;
         let mut kept = Kept::default();
@@ -247,10 +247,10 @@ mod tests {
     use weft_testkit::ledger::{join, ledger_of};
 
     /// What peers say of this node, and whether one lets it in.
-    struct Peers(watch::Sender<Option<Copied>>, AtomicBool);
+    struct Peers(watch::Sender<Option<DuplicateIdentity>>, AtomicBool);
 
     impl Standing for Peers {
-        fn copied(&self) -> watch::Receiver<Option<Copied>> {
+        fn duplicate_identity(&self) -> watch::Receiver<Option<DuplicateIdentity>> {
             self.0.subscribe()
         }
 
@@ -282,7 +282,7 @@ mod tests {
         let mut node = world.node(1, Founding::Observer);
         world.start(&mut node).await.unwrap();
         let peer = NodeId([3; 16]);
-        let copied = Copied { by: peer, message: "`n3` at 192.0.2.3: no".into() };
+        let copied = DuplicateIdentity { by: peer, message: "`n3` at 192.0.2.3: no".into() };
         let mesh = Arc::new(Peers(watch::Sender::new(Some(copied)), true.into()));
         let guard = guard(&node, Arc::clone(&mesh), true);
         let (consensus, ipam) = (guard.consensus.clone(), Arc::clone(&guard.ipam));
@@ -348,7 +348,7 @@ mod tests {
         tokio::spawn(guard.run(|_| {}));
         let others = || consensus.fellow_voters().is_some_and(|others| !others.is_empty());
         until("it knows them", others).await;
-        assert!(matches!(consensus.recover().await, Err(RecoverError::Copied)));
+        assert!(matches!(consensus.recover().await, Err(RecoverError::DuplicateIdentity)));
     }
 
     #[test]
@@ -375,7 +375,8 @@ mod tests {
     fn it_is_remembered_until_it_is_over() {
         let dir = TempDir::new();
         assert_eq!(recall(&dir), None);
-        let copied = Copied { by: NodeId([3; 16]), message: "`n2` at 192.0.2.2: no".into() };
+        let copied =
+            DuplicateIdentity { by: NodeId([3; 16]), message: "`n2` at 192.0.2.2: no".into() };
         keep(&dir, Some(&copied)).unwrap();
         assert_eq!(recall(&dir).as_ref(), Some(&copied));
         keep(&dir, None).unwrap();

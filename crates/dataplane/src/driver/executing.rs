@@ -53,7 +53,7 @@ impl Driver {
             tracing::debug!(count = gone.len(), "devices of pods went since the last look");
             let names = gone.iter().filter_map(OpError::gone_host_end).map(str::to_owned);
             self.seen.observed.drop_host_ends(&names.collect());
-            self.schedule.look_at = self.schedule.look_at.min(Instant::now() + GATHER);
+            self.schedule.reconcile_at = self.schedule.reconcile_at.min(Instant::now() + GATHER);
         }
         if !failures.is_empty() && !tunnels::are_as_seen(&self.seen.observed.links) {
             // To read the kernel takes a while. The next look puts back what somebody has deleted
@@ -71,7 +71,7 @@ impl Driver {
                 let (count, hint) = (failures.len(), refusal::condition(first).hint);
                 tracing::warn!(count, error = %first, %hint, "the kernel refused changes");
             }
-            self.schedule.look_at = self.schedule.look_at.min(Instant::now() + RETRY);
+            self.schedule.reconcile_at = self.schedule.reconcile_at.min(Instant::now() + RETRY);
         }
         self.findings
             .conditions
@@ -85,7 +85,7 @@ impl Driver {
             "this kernel has no lightweight tunnels (CONFIG_LWTUNNEL): forwarding entries do instead"
         );
         self.config.lightweight = false;
-        self.schedule.look_at = Instant::now();
+        self.schedule.reconcile_at = Instant::now();
     }
 
     /// Nothing stood in the way of a plan that was just carried out.

@@ -1,4 +1,4 @@
-//! The quick way for pods: if some came or went, only what that changes is computed and written.
+//! Incremental updates for pods: if some came or went, only what that changes is computed and written.
 //! So an attach costs the same however many pods and peers there are.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -291,7 +291,7 @@ mod tests {
 
                 let (whole, conflicts) = elements(&intent);
                 let clash = fought || touched.clashes(&all);
-                // What is refused the quick way is refused with reason, and nothing else is.
+                // What is refused the incremental update is refused with reason, and nothing else is.
                 prop_assert!(clash || conflicts.is_empty());
                 prop_assert_eq!(touched.clashes(&all) && !fought, !fought && !conflicts.is_empty());
                 fought = !conflicts.is_empty();

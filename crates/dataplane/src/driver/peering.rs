@@ -1,4 +1,4 @@
-//! The quick way for peers: if a few have joined, left or moved, or own other blocks, only what
+//! Incremental updates for peers: if a few have joined, left or moved, or own other blocks, only what
 //! that changes is computed and written.
 
 use super::super::DataplaneError;

@@ -1,4 +1,4 @@
-//! The thorough way: the whole kernel is read, and brought to what should be there.
+//! Full reconciliation: the whole kernel is read, and brought to what should be there.
 
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
@@ -25,9 +25,9 @@ use weft_proto::names::bridge_mac;
 const BREAK_OFF: u32 = 3;
 
 impl Driver {
-    /// The thorough way: what is there, what should be, the difference. False if it was broken off
+    /// Full reconciliation: what is there, what should be, the difference. False if it was broken off
     /// because an intent or a command came in.
-    pub(crate) fn look(&mut self) -> Result<bool, DataplaneError> {
+    pub(crate) fn reconcile_full(&mut self) -> Result<bool, DataplaneError> {
         let patient = self.schedule.broken_off >= BREAK_OFF;
         if !self.observe(patient)? {
             self.schedule.broken_off += 1;

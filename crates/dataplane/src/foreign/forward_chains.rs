@@ -69,7 +69,7 @@ struct Seen {
 
 /// What the rules of one chain, base chain or not, do with pod traffic.
 #[derive(Debug, Default)]
-struct Way {
+struct ChainEffect {
     /// Ranges whose traffic they mean to pass.
     passes: BTreeSet<IpNet>,
     /// The chains they lead to.
@@ -114,7 +114,7 @@ pub(crate) fn look(socket: &mut Requests, ranges: &[IpNet]) -> Result<Found, Ref
         if !chain.drops_rest() {
             continue;
         }
-        let mut ways = BTreeMap::<String, Way>::new();
+        let mut ways = BTreeMap::<String, ChainEffect>::new();
         chain.read(socket, true, |body, rule| {
             let way = ways.entry(attr(body, 2).map(text).unwrap_or_default()).or_default();
             way.follow(rule);
@@ -129,7 +129,7 @@ pub(crate) fn look(socket: &mut Requests, ranges: &[IpNet]) -> Result<Found, Ref
     Ok(found)
 }
 
-impl Way {
+impl ChainEffect {
     /// Notes where else a rule leads.
     fn follow(&mut self, rule: &[u8]) {
         for (name, data) in expressions(rule) {
@@ -148,7 +148,7 @@ impl Way {
 
 /// The ranges that some rule means to pass which packets in chain `first` can come to. A rule that
 /// lets pods reach the node itself, on the input hook, does not let them through it.
-fn passed(ways: &BTreeMap<String, Way>, first: &str) -> BTreeSet<IpNet> {
+fn passed(ways: &BTreeMap<String, ChainEffect>, first: &str) -> BTreeSet<IpNet> {
     let mut passes = BTreeSet::new();
     let (mut known, mut left) = (BTreeSet::from([first]), vec![first]);
     while let Some(name) = left.pop() {
@@ -443,11 +443,16 @@ mod tests {
     #[test]
     fn a_map_in_each_of_many_chains_takes_no_time() {
         let range: IpNet = "10.32.0.0/12".parse().unwrap();
-        let by_map = |n: u32| (format!("service-{n}"), Way { by_map: true, ..Way::default() });
-        let mut ways: BTreeMap<String, Way> = (0..20_000).map(by_map).collect();
-        let accept = Way { passes: BTreeSet::from([range]), ..Way::default() };
+        let by_map = |n: u32| {
+            (format!("service-{n}"), ChainEffect { by_map: true, ..ChainEffect::default() })
+        };
+        let mut ways: BTreeMap<String, ChainEffect> = (0..20_000).map(by_map).collect();
+        let accept = ChainEffect { passes: BTreeSet::from([range]), ..ChainEffect::default() };
         ways.insert("accept".to_owned(), accept);
-        let jump = |to: &str| Way { to: BTreeSet::from([to.to_owned()]), ..Way::default() };
+        let jump = |to: &str| ChainEffect {
+            to: BTreeSet::from([to.to_owned()]),
+            ..ChainEffect::default()
+        };
         ways.insert("strict".to_owned(), jump("gone"));
         ways.insert("open".to_owned(), jump("service-7"));
         let begun = Instant::now();

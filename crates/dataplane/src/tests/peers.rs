@@ -1,4 +1,4 @@
-//! A few peers that change: the quick way does what the full one would.
+//! A few peers that change: the incremental update does what the full one would.
 
 use super::ns::Start as _;
 use std::collections::BTreeMap;
@@ -121,7 +121,7 @@ fn world(foreign: bool) -> (Intent, Observed) {
     (intent, kernel)
 }
 
-/// Walks a world through `steps`; how many of them went the quick way.
+/// Walks a world through `steps`; how many of them went the incremental update.
 fn walk(steps: &[Vec<Edit>], facts: &NodeFacts, settling: bool, foreign: bool) -> usize {
     // Where tunnels are not lightweight, those over IPv6 have a device of their own. With the first
     // of them all is computed anew.
@@ -254,7 +254,7 @@ fn the_kernel_holds_what_it_would_after_a_start() {
     now.blocks.push("10.32.0.64/26".parse().unwrap());
     settle(&handle, &now);
     assert!(ns.sh("ip route show proto 117").contains("unreachable 10.32.0.64/26"));
-    // What was made the quick way is mended like anything else.
+    // What was made the incremental update is mended like anything else.
     let routes = || ns.sh("ip route show proto 117");
     let before = routes();
     assert!(before.contains("10.32.4.0/26"), "{before}");

@@ -69,7 +69,7 @@ impl Asked {
     /// Pauses after this failure. If it was an outage, its end ends the pause, for one agent after
     /// the other.
     pub async fn pause(&self, failure: &Failure, pause: Duration) {
-        let passes = matches!(failure, Failure::Unavailable(_) | Failure::Denied(_));
+        let passes = matches!(failure, Failure::Unavailable(_) | Failure::Forbidden(_));
         let Some(mut comeback) = self.comeback.clone().filter(|_| passes) else {
             return tokio::time::sleep(pause).await;
         };

@@ -39,7 +39,7 @@ pub enum Failure {
     /// The version or token is not kept any more (410), or not yet known.
     Expired(String),
     /// 403: a rule is missing.
-    Denied(String),
+    Forbidden(String),
     /// 404: the resource is not served.
     Absent,
     /// 429 and its like: come back later.
@@ -166,11 +166,11 @@ impl Cursor {
             self.complete = true;
         }
         self.failures = self.failures.saturating_add(1);
-        if !matches!(failure, Failure::Denied(_)) {
+        if !matches!(failure, Failure::Forbidden(_)) {
             (self.denials, self.denied_for) = (0, Duration::ZERO);
         }
         match failure {
-            Failure::Denied(_) => self.denied().mul_f64(jitter),
+            Failure::Forbidden(_) => self.denied().mul_f64(jitter),
             Failure::Absent => self.absent(crowd).mul_f64(jitter),
             Failure::Busy(_, pause) => (*pause).max(self.pause()).mul_f64(0.5 + jitter),
             Failure::Expired(_) if self.failures == 1 => Duration::ZERO,
@@ -260,7 +260,7 @@ mod tests {
         for failure in [
             Failure::Unavailable("connection refused".into()),
             Failure::Busy("slow down".into(), Duration::from_secs(1)),
-            Failure::Denied("no".into()),
+            Failure::Forbidden("no".into()),
         ] {
             assert!(cursor.failed(&failure, 0, 0.5) > Duration::ZERO);
             if cursor.ask() == Query::Version {
@@ -337,14 +337,14 @@ mod tests {
         // started and denied everything.
         cursor.page("8", None);
         for _ in 0..9 {
-            cursor.failed(&Failure::Denied("no".into()), 0, 0.5);
+            cursor.failed(&Failure::Forbidden("no".into()), 0, 0.5);
         }
         assert!(cursor.failed(&Failure::Absent, 0, 0.5) < Duration::from_secs(1));
     }
 
     #[test]
     fn denials_are_asked_about_often_at_first() {
-        let denied = Failure::Denied("no".into());
+        let denied = Failure::Forbidden("no".into());
         let mut cursor = Cursor::new(CAP);
         // However long it was away: its first denial may be over in a moment.
         for _ in 0..20 {

@@ -213,7 +213,7 @@ async fn version(api: &Asked, cursor: &mut Cursor) -> Result<Rest, Stop> {
     let newest = match answer.map_err(|_| silent("a question"))?.map_err(|e| failure(&e)) {
         Ok(list) => list.metadata.resource_version,
         // Not to us; the watch says what else is wrong.
-        Err(Failure::Denied(_) | Failure::Absent) => None,
+        Err(Failure::Forbidden(_) | Failure::Absent) => None,
         Err(failure) => return Err(failure.into()),
     };
     if cursor.newest(newest.as_deref()) {
@@ -307,7 +307,7 @@ pub fn failure(error: &kube::Error) -> Failure {
         410 => Failure::Expired(message),
         _ if ahead => Failure::Expired(message),
         401 => Failure::Unavailable(KubeError::Unauthorized(message).to_string()),
-        403 => Failure::Denied(message),
+        403 => Failure::Forbidden(message),
         404 => Failure::Absent,
         429 => Failure::Busy(message, Duration::from_secs(u64::from(retry.clamp(1, 60)))),
         _ if retry > 0 => Failure::Busy(message, Duration::from_secs(u64::from(retry.min(60)))),

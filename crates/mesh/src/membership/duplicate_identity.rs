@@ -111,7 +111,7 @@ pub fn is_confirmed(outbound: bool, spoken: bool, age: Duration) -> bool {
 
 /// Another machine runs under this node's identity, and this is the one that has to give way.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Copied {
+pub struct DuplicateIdentity {
     /// Who said so; this node's own id if the other machine did.
     pub by: NodeId,
     /// What was said, by whom, and where the other machine is.
@@ -141,8 +141,8 @@ impl Told {
     }
 
     /// What an earlier life of this agent was told.
-    pub fn remember(&mut self, copied: Copied, now: Instant) {
-        let Copied { by, message } = copied;
+    pub fn remember(&mut self, copied: DuplicateIdentity, now: Instant) {
+        let DuplicateIdentity { by, message } = copied;
         self.0.insert(by, Verdict { message, at: now, remembered: true });
     }
 
@@ -190,7 +190,7 @@ impl Told {
         vouching: &[(NodeId, Instant)],
         now: Instant,
         quarantine: Duration,
-    ) -> Option<Copied> {
+    ) -> Option<DuplicateIdentity> {
         let fresh = |by: &NodeId, word: &Verdict| {
             let lasts = if *by == me { quarantine } else { quarantine.max(REPEATED) };
             now.saturating_duration_since(word.at) < lasts
@@ -213,7 +213,7 @@ impl Told {
         let mut words = self.0.iter();
         let (by, word) =
             words.clone().find(|(by, word)| fresh(by, word)).or_else(|| words.next())?;
-        Some(Copied { by: *by, message: word.message.clone() })
+        Some(DuplicateIdentity { by: *by, message: word.message.clone() })
     }
 }
 
@@ -334,7 +334,7 @@ mod tests {
     fn a_refusal_keeps_strangers_away_as_long_as_it_is_repeated() {
         let start = Instant::now();
         let mut told = Told::default();
-        told.remember(Copied { by: node(1), message: String::new() }, start);
+        told.remember(DuplicateIdentity { by: node(1), message: String::new() }, start);
         assert!(!told.is_refused(start), "an earlier life was: whoever is there now decides");
         told.refused(node(1), String::new(), start);
         assert!(told.is_refused(start));

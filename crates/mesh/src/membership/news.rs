@@ -27,14 +27,14 @@ pub(crate) fn sifted<'a>(
     let told = members(body).map(|member| (member, SwimCodec.decode_member(member).ok()));
     // What cannot be read is left to the library, which then refuses the packet.
     let kept: Vec<_> = told.filter(|(_, told)| told.as_ref().is_none_or(&is_news)).collect();
-    let mut lean = Cow::Borrowed(packet);
+    let mut trimmed = Cow::Borrowed(packet);
     if kept.len() < members(body).count() {
         let mut bytes = packet[..packet.len() - body.len()].to_vec();
         bytes.extend(u16::try_from(kept.len()).unwrap_or(u16::MAX).to_be_bytes());
         kept.iter().for_each(|(member, _)| bytes.extend_from_slice(member));
-        lean = Cow::Owned(bytes);
+        trimmed = Cow::Owned(bytes);
     }
-    (lean, kept.into_iter().filter_map(|(_, told)| told).collect())
+    (trimmed, kept.into_iter().filter_map(|(_, told)| told).collect())
 }
 
 #[cfg(test)]
@@ -66,14 +66,14 @@ mod tests {
     fn only_news_are_let_through() {
         let of_three = |told: &Member<SwimId>| *told.id() == id(3);
         let (all, start) = packet(&[(1, State::Suspect), (3, State::Alive), (4, State::Down)]);
-        let (lean, news) = sifted(&all, &all[start..], of_three);
-        assert_eq!(lean, packet(&[(3, State::Alive)]).0);
+        let (trimmed, news) = sifted(&all, &all[start..], of_three);
+        assert_eq!(trimmed, packet(&[(3, State::Alive)]).0);
         assert_eq!(news, [Member::alive(id(3))]);
-        let (lean, news) = sifted(&lean, &lean[start..], of_three);
-        assert!(matches!(lean, Cow::Borrowed(_)) && news.len() == 1, "nothing is left to cut");
+        let (trimmed, news) = sifted(&trimmed, &trimmed[start..], of_three);
+        assert!(matches!(trimmed, Cow::Borrowed(_)) && news.len() == 1, "nothing is left to cut");
         let (old, start) = packet(&[(4, State::Down)]);
-        let (lean, news) = sifted(&old, &old[start..], of_three);
-        assert_eq!((lean.as_ref(), news.len()), (&packet(&[]).0[..], 0));
+        let (trimmed, news) = sifted(&old, &old[start..], of_three);
+        assert_eq!((trimmed.as_ref(), news.len()), (&packet(&[]).0[..], 0));
     }
 
     #[test]
@@ -81,12 +81,12 @@ mod tests {
         let (whole, start) = packet(&[(3, State::Alive), (4, State::Alive)]);
         for end in start..whole.len() {
             let cut = &whole[..end];
-            let (lean, news) = sifted(cut, &cut[start..], |_| false);
-            assert_eq!((lean.as_ref(), news.len()), (cut, 0));
+            let (trimmed, news) = sifted(cut, &cut[start..], |_| false);
+            assert_eq!((trimmed.as_ref(), news.len()), (cut, 0));
         }
         let mut unknown = whole.clone();
         unknown[whole.len() - 1] = 9;
-        let (lean, news) = sifted(&unknown, &unknown[start..], |_| false);
-        assert_eq!((lean.len(), news.len()), (whole.len() - MEMBER, 0));
+        let (trimmed, news) = sifted(&unknown, &unknown[start..], |_| false);
+        assert_eq!((trimmed.len(), news.len()), (whole.len() - MEMBER, 0));
     }
 }

@@ -3,7 +3,7 @@
 use weft_proto::id::{ClusterId, NodeId};
 use weft_proto::wire::v1::Hello;
 
-use super::super::Copied;
+use super::super::DuplicateIdentity;
 use super::*;
 use crate::transport::handshake::check_clone;
 use crate::transport::refusals::Peer;
@@ -156,7 +156,7 @@ fn the_name_of_the_peer_or_of_a_live_member() {
 }
 
 fn copied(node: &Node) -> Option<NodeId> {
-    node.mesh.copied().borrow().as_ref().map(|copied| copied.by)
+    node.mesh.duplicate_identity().borrow().as_ref().map(|copied| copied.by)
 }
 
 #[test]
@@ -251,7 +251,7 @@ fn who_answers_where_it_is_known_to_be_is_no_copy_elsewhere() {
 #[test]
 fn what_an_earlier_life_was_told_holds_until_somebody_lets_it_in() {
     let a = start(config("a"));
-    let told = Copied { by: a.id(), message: "it is a copy".to_owned() };
+    let told = DuplicateIdentity { by: a.id(), message: "it is a copy".to_owned() };
     let b = start(MeshConfig { copied: Some(told), ..config("b") });
     assert_eq!(copied(&b), Some(a.id()));
     b.mesh.connect(&[a.target()], false).unwrap();

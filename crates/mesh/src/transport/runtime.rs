@@ -80,7 +80,7 @@ impl Socket {
 
 impl AsyncUdpSocket for Socket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(Room { socket: self, again: None })
+        Box::pin(WritePoller { socket: self, again: None })
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
@@ -126,12 +126,12 @@ impl AsyncUdpSocket for Socket {
 
 /// Waits for room to send.
 #[derive(Debug)]
-struct Room {
+struct WritePoller {
     socket: Arc<Socket>,
     again: Option<Pin<Box<Sleep>>>,
 }
 
-impl UdpPoller for Room {
+impl UdpPoller for WritePoller {
     fn poll_writable(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.socket.is_full.load(Ordering::Relaxed) {
             let again = self.again.get_or_insert_with(|| Box::pin(sleep(AGAIN)));

@@ -116,7 +116,7 @@ pub(super) struct Findings {
 pub(super) struct Schedule {
     pub(crate) look_at: Instant,
     pub(crate) sysctl_check_at: Instant,
-    pub(crate) looked_at: Instant,
+    pub(crate) reconciled_at: Instant,
     pub(crate) report_at: Option<Instant>,
 }
 
@@ -178,7 +178,7 @@ impl Driver {
             schedule: Schedule {
                 look_at: now + LOOK,
                 sysctl_check_at: now + GLANCE,
-                looked_at: now,
+                reconciled_at: now,
                 report_at: Some(now),
             },
         };
@@ -263,13 +263,13 @@ impl Driver {
             }
             let unchanged = self.rules.seen.is_some()
                 && kernel::generation(&mut self.sockets.nft).ok() == self.rules.seen;
-            if !unchanged && now.duration_since(self.schedule.looked_at) >= LOOK {
+            if !unchanged && now.duration_since(self.schedule.reconciled_at) >= LOOK {
                 self.schedule.look_at = now;
             }
         }
         if now >= self.schedule.look_at {
             self.schedule.look_at = now + LOOK * 2;
-            self.look()?;
+            self.reconcile_full()?;
         }
         if self.schedule.report_at.is_some_and(|at| now >= at) {
             self.report();
@@ -326,7 +326,7 @@ impl Driver {
         }
         if let Err(error) = self.transact(edit) {
             tracing::debug!(%error, "the table is not as it was left");
-            return self.look();
+            return self.reconcile_full();
         }
         Ok(())
     }
@@ -343,9 +343,9 @@ impl Driver {
         Ok(())
     }
 
-    /// The thorough way: what is there, what should be, the difference.
-    fn look(&mut self) -> Result<(), PolicyError> {
-        self.schedule.looked_at = Instant::now();
+    /// Full reconciliation: what is there, what should be, the difference.
+    fn reconcile_full(&mut self) -> Result<(), PolicyError> {
+        self.schedule.reconciled_at = Instant::now();
         if matches!(self.rules.stage, Stage::Waiting) {
             self.rules.observed = self.read()?;
             return Ok(());

@@ -462,7 +462,7 @@ impl<B: Clone + Speaks> Core<B> {
 
     fn failed(&mut self, source: Source, failure: Failure, now: Instant, ops: &mut Vec<Op<B>>) {
         let absent = source.optional() && failure == Failure::Absent;
-        let denied = source.optional() && matches!(failure, Failure::Denied(_));
+        let denied = source.optional() && matches!(failure, Failure::Forbidden(_));
         let remembered = self.early.as_ref().is_some_and(|e| e.remembered.contains(&source));
         let any = remembered || self.has_any(source);
         let progress = self.progress.entry(source).or_default();

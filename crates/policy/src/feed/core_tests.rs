@@ -224,10 +224,10 @@ fn trouble_is_told_and_changes_nothing() {
     let before = feed.world.clone();
     feed.hear(Source::LocalPods, Heard::Failed(Failure::Unavailable("refused".into())));
     feed.now += std::time::Duration::from_secs(9);
-    feed.hear(Source::LocalPods, Heard::Failed(Failure::Denied("no list".into())));
+    feed.hear(Source::LocalPods, Heard::Failed(Failure::Forbidden("no list".into())));
     let state = feed.core.sources().into_iter().find(|s| s.source == Source::LocalPods).unwrap();
     let (since, failure) = state.trouble.unwrap();
-    assert_eq!(failure, Failure::Denied("no list".into()));
+    assert_eq!(failure, Failure::Forbidden("no list".into()));
     assert_eq!(feed.now.duration_since(since).as_secs(), 9);
     assert!(state.complete);
     assert_eq!(feed.world, before);
@@ -237,10 +237,10 @@ fn trouble_is_told_and_changes_nothing() {
     // What may not be read is no reason to wait only where it may be missing.
     feed.list(Source::Policies, &[]);
     assert!(!feed.core.synced());
-    feed.hear(Source::ClusterPolicies, Heard::Failed(Failure::Denied("no".into())));
+    feed.hear(Source::ClusterPolicies, Heard::Failed(Failure::Forbidden("no".into())));
     assert!(!feed.core.synced());
     feed.now += std::time::Duration::from_secs(DENIED_S);
-    feed.hear(Source::ClusterPolicies, Heard::Failed(Failure::Denied("no".into())));
+    feed.hear(Source::ClusterPolicies, Heard::Failed(Failure::Forbidden("no".into())));
     assert!(feed.core.synced());
     assert!(feed.core.sources().iter().any(|s| s.trouble.is_some()));
 }
@@ -253,7 +253,7 @@ fn a_server_that_has_just_started_does_not_lift_policies() {
     feed.recall(&[(Source::ClusterPolicies, "guard", 1)]);
     feed.hear(Source::ClusterPolicies, Heard::Failed(Failure::Unavailable("refused".into())));
     feed.now += std::time::Duration::from_secs(600);
-    feed.hear(Source::ClusterPolicies, Heard::Failed(Failure::Denied("no roles yet".into())));
+    feed.hear(Source::ClusterPolicies, Heard::Failed(Failure::Forbidden("no roles yet".into())));
     for source in [Source::LocalPods, Source::Namespaces, Source::Policies] {
         feed.list(source, &[]);
     }

@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
-use crate::feed::trimmed_objects::Lean;
+use crate::feed::trimmed_objects::Trim;
 
 /// An object.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub(super) struct Item<T> {
     pub(super) body: Result<(T, Arc<str>), String>,
 }
 
-impl<'de, T: DeserializeOwned + Lean> Deserialize<'de> for Item<T> {
+impl<'de, T: DeserializeOwned + Trim> Deserialize<'de> for Item<T> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         let value = Value::deserialize(from)?;
         let meta = |field: &str| {
@@ -32,7 +32,7 @@ impl<'de, T: DeserializeOwned + Lean> Deserialize<'de> for Item<T> {
         };
         let version = meta("resourceVersion").to_owned();
         let body = T::deserialize(&value).map_err(|e| e.to_string());
-        let body = body.map(|body| (body, T::lean(&value).to_string().into()));
+        let body = body.map(|body| (body, T::trim(&value).to_string().into()));
         Ok(Self { key, version, body })
     }
 }
@@ -48,8 +48,8 @@ mod tests {
         size: u8,
     }
 
-    impl Lean for Body {
-        fn lean(object: &Value) -> Value {
+    impl Trim for Body {
+        fn trim(object: &Value) -> Value {
             json!({ "size": object["size"] })
         }
     }

@@ -9,7 +9,7 @@ use weft_proto::api::{Condition, Health, Reason};
 
 use super::core::{Source, SourceState};
 use super::{Feed, Shared, State, memory};
-use weft_host::machine::now_ms;
+use weft_host::machine::{self, now_ms};
 use weft_host::rate_limit::TokenBucket;
 use weft_host::{files, lock};
 
@@ -115,7 +115,7 @@ impl Feed {
                     write(state, writing, false, &path, &cluster);
                 };
                 // One that panics would be tried again, and has said why.
-                let _ = tokio::task::spawn_blocking(write).await;
+                let _ = machine::blocking(write).await;
             }
         }
     }

@@ -13,7 +13,7 @@ use super::core::{Object, Source};
 use super::item::Item;
 use super::{Known, Shared};
 use crate::engine::PodLookup;
-use crate::feed::trimmed_objects::Lean;
+use crate::feed::trimmed_objects::Trim;
 use crate::objects::PodRef;
 use futures_util::future::BoxFuture;
 use weft_host::lock;
@@ -56,7 +56,7 @@ impl Lookup {
 
     /// Asks for one object and tells the core; true if it is there. Whoever asks
     /// for the same meanwhile gets the same answer.
-    async fn learn<T: DeserializeOwned + Lean>(
+    async fn learn<T: DeserializeOwned + Trim>(
         &self,
         source: Source,
         collection: &str,
@@ -81,7 +81,7 @@ impl Lookup {
     }
 
     /// One object; `None` if there is none that can be read.
-    async fn get<T: DeserializeOwned + Lean>(
+    async fn get<T: DeserializeOwned + Trim>(
         &self,
         source: Source,
         path: &str,

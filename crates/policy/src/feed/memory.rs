@@ -2,7 +2,7 @@
 //! server is away goes on with it.
 //!
 //! The first line of the file says of which cluster and when, and the digest of
-//! the rest: an object in lean form per line.
+//! the rest: a trimmed object per line.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,7 +18,7 @@ use super::core::{Id, Op, Source};
 use super::item::Item;
 use super::{Body, Known};
 use crate::feed::foreign_pods::Places;
-use crate::feed::trimmed_objects::Lean;
+use crate::feed::trimmed_objects::Trim;
 
 /// Version of the form.
 const FORM: u32 = 1;
@@ -169,7 +169,7 @@ fn object(line: &[u8]) -> Result<(Id, Known), String> {
     }
 }
 
-fn read<T: serde::de::DeserializeOwned + Lean>(
+fn read<T: serde::de::DeserializeOwned + Trim>(
     source: Source,
     value: Value,
     known: impl Fn(T, Arc<str>) -> Known,

@@ -39,7 +39,7 @@ use self::item::Item;
 use self::memory::{Memory, Recalled};
 use self::redefined::Readings;
 use crate::engine::EngineHandle;
-use crate::feed::trimmed_objects::Lean;
+use crate::feed::trimmed_objects::Trim;
 use crate::objects::network::Peer;
 use crate::objects::{ClusterPolicy, Namespace, NetworkPolicy, Node, Pod, PodRef};
 use crate::world::Change;
@@ -404,7 +404,7 @@ impl<T> Versioned for Item<T> {
 }
 
 /// What was heard of items, as of objects of the core.
-fn objects<T: DeserializeOwned + Lean>(
+fn objects<T: DeserializeOwned + Trim>(
     source: Source,
     heard: Heard<Item<T>>,
     known: impl Fn(T, Arc<str>) -> Option<Known>,

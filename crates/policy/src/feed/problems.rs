@@ -115,7 +115,7 @@ pub(super) fn status(
 fn words(failure: &Failure) -> String {
     match failure {
         Failure::Expired(why) | Failure::Unavailable(why) | Failure::Busy(why, _) => why.clone(),
-        Failure::Denied(why) => format!("denied: {why}"),
+        Failure::Forbidden(why) => format!("denied: {why}"),
         Failure::Absent => "not served by this API server".to_owned(),
     }
 }
@@ -136,7 +136,7 @@ fn conditions(state: &str, sources: &[SourceState], now: Instant) -> Vec<Conditi
     let denied: Vec<&SourceState> = sources
         .iter()
         .filter(
-            |s| matches!(s.trouble, Some((since, Failure::Denied(_))) if lasts(since, DENIED_S)),
+            |s| matches!(s.trouble, Some((since, Failure::Forbidden(_))) if lasts(since, DENIED_S)),
         )
         .collect();
     if !denied.is_empty() {
@@ -165,7 +165,7 @@ fn conditions(state: &str, sources: &[SourceState], now: Instant) -> Vec<Conditi
         .iter()
         .filter(|s| !s.lost)
         .filter_map(|s| Some((s, s.trouble.as_ref()?)))
-        .filter(|(_, (_, failure))| !matches!(failure, Failure::Denied(_)))
+        .filter(|(_, (_, failure))| !matches!(failure, Failure::Forbidden(_)))
         .min_by_key(|(_, (since, _))| *since);
     if let Some((source, (since, failure))) = away
         && lasts(*since, PATIENCE_S)
@@ -208,7 +208,7 @@ mod tests {
     #[test]
     fn a_missing_right_is_named_with_its_rule_once_it_lasts() {
         let since = Instant::now();
-        let denied = || Some((since, Failure::Denied("forbidden".into())));
+        let denied = || Some((since, Failure::Forbidden("forbidden".into())));
         let at = |s| {
             let sources = [state(Source::Policies, denied())];
             status(false, None, &sources, since + Duration::from_secs(s))

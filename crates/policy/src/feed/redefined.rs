@@ -85,7 +85,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::feed::trimmed_objects::Lean;
+    use crate::feed::trimmed_objects::Trim;
     use crate::state::Action;
 
     /// By named port, as long as the definition knows such.
@@ -98,7 +98,7 @@ mod tests {
 
     fn read(readings: &Readings, object: &Value) -> (ClusterPolicy, Arc<str>) {
         let policy = serde_json::from_value(object.clone()).unwrap();
-        let known = readings.read(policy, ClusterPolicy::lean(object).to_string().into());
+        let known = readings.read(policy, ClusterPolicy::trim(object).to_string().into());
         let Body::ClusterPolicy(policy) = known.body else { panic!() };
         (*policy, known.text)
     }

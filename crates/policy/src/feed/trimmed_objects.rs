@@ -6,9 +6,9 @@ use serde_json::{Map, Value};
 use crate::objects::{ClusterPolicy, MIRROR, Namespace, NetworkPolicy, Node, Pod};
 
 /// Objects that can do with less.
-pub(super) trait Lean {
+pub(super) trait Trim {
     /// The object without what does not matter. It reads as the same.
-    fn lean(object: &Value) -> Value;
+    fn trim(object: &Value) -> Value;
 }
 
 /// Members of an object, those that are there and not `null`.
@@ -36,8 +36,8 @@ fn object<const N: usize>(parts: [Option<(String, Value)>; N]) -> Value {
     parts.filter(|(_, part)| part.as_object().is_none_or(|part| !part.is_empty())).collect()
 }
 
-impl Lean for Pod {
-    fn lean(pod: &Value) -> Value {
+impl Trim for Pod {
+    fn trim(pod: &Value) -> Value {
         let lists = ["containers", "initContainers"];
         let mut spec = part(pod, "spec", &["nodeName", "hostNetwork", lists[0], lists[1]]);
         if let Some((_, Value::Object(spec))) = &mut spec
@@ -78,26 +78,26 @@ fn named_ports(lists: [Option<&Value>; 2]) -> Option<Vec<Value>> {
     Some(named)
 }
 
-impl Lean for Namespace {
-    fn lean(namespace: &Value) -> Value {
+impl Trim for Namespace {
+    fn trim(namespace: &Value) -> Value {
         object([meta(namespace, &["labels"])])
     }
 }
 
-impl Lean for Node {
-    fn lean(node: &Value) -> Value {
+impl Trim for Node {
+    fn trim(node: &Value) -> Value {
         object([meta(node, &["labels"]), part(node, "status", &["addresses"])])
     }
 }
 
-impl Lean for NetworkPolicy {
-    fn lean(policy: &Value) -> Value {
+impl Trim for NetworkPolicy {
+    fn trim(policy: &Value) -> Value {
         policy_of(policy, &[])
     }
 }
 
-impl Lean for ClusterPolicy {
-    fn lean(policy: &Value) -> Value {
+impl Trim for ClusterPolicy {
+    fn trim(policy: &Value) -> Value {
         policy_of(policy, &["generation"])
     }
 }
@@ -119,11 +119,15 @@ mod tests {
 
     use super::*;
 
-    fn same<T: DeserializeOwned + Lean + PartialEq + std::fmt::Debug>(object: &Value) {
+    fn same<T: DeserializeOwned + Trim + PartialEq + std::fmt::Debug>(object: &Value) {
         let Ok(whole) = serde_json::from_value::<T>(object.clone()) else { return };
-        let lean = T::lean(object);
-        assert_eq!(serde_json::from_value::<T>(lean.clone()).unwrap(), whole, "{lean} of {object}");
-        assert_eq!(T::lean(&lean), lean);
+        let trimmed = T::trim(object);
+        assert_eq!(
+            serde_json::from_value::<T>(trimmed.clone()).unwrap(),
+            whole,
+            "{trimmed} of {object}"
+        );
+        assert_eq!(T::trim(&trimmed), trimmed);
     }
 
     #[test]
@@ -146,12 +150,12 @@ mod tests {
                 "conditions": [] },
         });
         same::<Pod>(&pod);
-        let text = Pod::lean(&pod).to_string();
+        let text = Pod::trim(&pod).to_string();
         assert!(text.len() < 400 && !text.contains("annotations"), "{} bytes: {text}", text.len());
         let mut mirror = pod;
         mirror["metadata"]["annotations"][MIRROR] = json!("5f2c");
         same::<Pod>(&mirror);
-        assert_eq!(Pod::lean(&mirror)["metadata"]["annotations"], json!({ MIRROR: "5f2c" }));
+        assert_eq!(Pod::trim(&mirror)["metadata"]["annotations"], json!({ MIRROR: "5f2c" }));
     }
 
     fn word() -> impl Strategy<Value = Value> {

@@ -122,7 +122,7 @@ async fn ask<T: DeserializeOwned>(
     match answer.map_err(|_| Failure::Unavailable("no answer in time".to_owned()))? {
         Ok(value) => Ok(Some(value)),
         Err(error) => match failure(&error) {
-            Failure::Absent | Failure::Denied(_) => Ok(None),
+            Failure::Absent | Failure::Forbidden(_) => Ok(None),
             other => Err(other),
         },
     }

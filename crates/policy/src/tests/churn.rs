@@ -13,9 +13,9 @@ use crate::world::Change;
 use weft_testkit::eventually;
 
 /// Numbers that look random and are the same every time.
-struct Dice(u64);
+struct SeededRng(u64);
 
-impl Dice {
+impl SeededRng {
     fn roll(&mut self, sides: u64) -> u64 {
         self.0 =
             self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -40,30 +40,30 @@ fn pod(n: u64, life: u64, labels: &Value, address: u64) -> Value {
     })
 }
 
-fn labels(dice: &mut Dice) -> Value {
-    json!({"app": format!("a{}", dice.roll(3)), "tier": format!("t{}", dice.roll(2))})
+fn labels(rng: &mut SeededRng) -> Value {
+    json!({"app": format!("a{}", rng.roll(3)), "tier": format!("t{}", rng.roll(2))})
 }
 
-fn policy(n: u64, dice: &mut Dice) -> Value {
-    let peer = match dice.roll(4) {
-        0 => json!({"podSelector": {"matchLabels": {"app": format!("a{}", dice.roll(3))}}}),
+fn policy(n: u64, rng: &mut SeededRng) -> Value {
+    let peer = match rng.roll(4) {
+        0 => json!({"podSelector": {"matchLabels": {"app": format!("a{}", rng.roll(3))}}}),
         1 => json!({"namespaceSelector": {}, "podSelector": {"matchLabels": {"tier": "t0"}}}),
         2 => {
-            json!({"ipBlock": {"cidr": "10.0.0.0/8", "except": [format!("10.{}.0.0/16", dice.roll(3))]}})
+            json!({"ipBlock": {"cidr": "10.0.0.0/8", "except": [format!("10.{}.0.0/16", rng.roll(3))]}})
         }
         _ => json!({"podSelector": {}}),
     };
-    let port = match dice.roll(3) {
+    let port = match rng.roll(3) {
         0 => json!({"port": "web"}),
-        1 => json!({"port": 80, "endPort": 80 + dice.roll(9)}),
+        1 => json!({"port": 80, "endPort": 80 + rng.roll(9)}),
         _ => json!({"port": 53, "protocol": "UDP"}),
     };
-    let subject = match dice.roll(3) {
+    let subject = match rng.roll(3) {
         0 => json!({}),
         n => json!({"matchLabels": {"app": format!("a{n}")}}),
     };
     let mut spec = json!({"podSelector": subject});
-    if dice.roll(2) == 0 {
+    if rng.roll(2) == 0 {
         spec["ingress"] = json!([{"from": [peer], "ports": [port]}]);
         spec["policyTypes"] = json!(["Ingress"]);
     } else {
@@ -76,11 +76,11 @@ fn policy(n: u64, dice: &mut Dice) -> Value {
 
 impl Cluster {
     /// One thing happens; what the API server says of it.
-    fn step(&mut self, dice: &mut Dice) -> Option<Change> {
-        let n = dice.roll(8);
-        match dice.roll(6) {
+    fn step(&mut self, rng: &mut SeededRng) -> Option<Change> {
+        let n = rng.roll(8);
+        match rng.roll(6) {
             0 | 1 => {
-                self.policies.insert(n, policy(n, dice));
+                self.policies.insert(n, policy(n, rng));
                 Some(Change::Policy(read(self.policies[&n].clone())))
             }
             2 if n < 5 => {
@@ -95,7 +95,7 @@ impl Cluster {
             }
             4 => {
                 let known = self.pods.get_mut(&n)?;
-                known["metadata"]["labels"] = labels(dice);
+                known["metadata"]["labels"] = labels(rng);
                 Some(Change::Pod(read(known.clone())))
             }
             _ => {
@@ -106,7 +106,7 @@ impl Cluster {
                 let address = (0..8).find(|a| !used.contains(a))?;
                 self.lives += 1;
                 self.local.insert(address, (n, self.lives));
-                self.pods.insert(n, pod(n, self.lives, &labels(dice), address));
+                self.pods.insert(n, pod(n, self.lives, &labels(rng), address));
                 Some(Change::Pod(read(self.pods[&n].clone())))
             }
         }
@@ -139,7 +139,7 @@ impl Cluster {
 fn in_the_end_the_kernel_holds_what_a_fresh_start_makes() {
     let node = Node::new(0);
     for seed in 1..=6 {
-        let mut dice = Dice(seed);
+        let mut rng = SeededRng(seed);
         let mut cluster = Cluster::default();
         let engine = start(&node, config());
         engine.local(Vec::new());
@@ -147,10 +147,10 @@ fn in_the_end_the_kernel_holds_what_a_fresh_start_makes() {
         engine.synced(true);
         for _ in 0..150 {
             // Leases go before, and come before, the API server says so.
-            let change = cluster.step(&mut dice);
+            let change = cluster.step(&mut rng);
             engine.local(cluster.locals());
             engine.changes(change.into_iter().collect());
-            if dice.roll(3) == 0 {
+            if rng.roll(3) == 0 {
                 settled(&engine);
             }
         }

@@ -2,7 +2,7 @@
 
 use super::*;
 use weft_cluster::identity::duplicate::Standing;
-use weft_mesh::membership::duplicate_identity::{Copied, is_confirmed};
+use weft_mesh::membership::duplicate_identity::{DuplicateIdentity, is_confirmed};
 use weft_mesh::transport::handshake::{ASK, PROBE};
 
 fn now() -> std::time::Instant {
@@ -136,7 +136,7 @@ impl SimMesh {
 }
 
 impl Standing for SimMesh {
-    fn copied(&self) -> watch::Receiver<Option<Copied>> {
+    fn duplicate_identity(&self) -> watch::Receiver<Option<DuplicateIdentity>> {
         self.gossip.copied.subscribe()
     }
 

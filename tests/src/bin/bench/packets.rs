@@ -13,7 +13,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::json;
 use weft_lab::netns::Netns;
 use weft_tests::apiserver::objects;
-use weft_tests::cpu_pin::pin;
+use weft_tests::cpu_pin::pin_to_cpu;
 use weft_tests::policy_lab::{LabPod, PolicyLab};
 use weft_tests::ratios::quantiles;
 use weft_tests::stats::{ms, percentile};
@@ -34,7 +34,9 @@ pub(crate) fn run() -> Result<()> {
     let labs = STEPS.iter().map(|step| Loaded::start(*step)).collect::<Result<Vec<_>>>()?;
     // On a thread of its own: what follows wants all processors.
     std::thread::scope(|s| {
-        s.spawn(|| pin().and_then(|()| compare(&labs))).join().map_err(|_| anyhow!("panicked"))
+        s.spawn(|| pin_to_cpu().and_then(|()| compare(&labs)))
+            .join()
+            .map_err(|_| anyhow!("panicked"))
     })??;
     let [none, .., full] = &labs[..] else { bail!("too few labs") };
     let [bare, pods, all] = full.memory;
@@ -193,7 +195,7 @@ impl Server {
         udp.set_read_timeout(Some(Duration::from_millis(100)))?;
         tcp.set_nonblocking(false)?;
         std::thread::spawn(move || {
-            let _ = pin();
+            let _ = pin_to_cpu();
             // One answer each, so that the client never runs ahead of the queue.
             while let Ok((mut stream, _)) = tcp.accept() {
                 let _ = stream.write_all(b".");
@@ -202,7 +204,7 @@ impl Server {
         std::thread::spawn({
             let stop = Arc::clone(&stop);
             move || {
-                let _ = pin();
+                let _ = pin_to_cpu();
                 let mut buffer = [0; 64];
                 while !stop.load(Ordering::Relaxed) {
                     if let Ok((length, from)) = udp.recv_from(&mut buffer) {

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::ensure;
-use weft_tests::captured_log::{told, took};
+use weft_tests::captured_log::{record_fault, took};
 use weft_tests::pinger::Pinger;
 use weft_tests::{Cluster, Result};
 
@@ -44,7 +44,7 @@ fn a_clock_set_back_across_a_restart() -> Result {
     cluster.wait_one_ledger()?;
     audit_all(&cluster, &pods)?;
     wait_reachable(&cluster, &pods)?;
-    told(
+    record_fault(
         "clock set back ten years across a restart, then the life counter lost as well",
         "requests of the new life count, new blocks are owned, no address twice",
         &format!("ready after {}, alive for all {} later", took(ready), took(alive)),
@@ -90,7 +90,7 @@ fn a_clock_set_back_under_agents() -> Result {
     wait_reachable(&cluster, &pods)?;
     let tally = ping.stop()?;
     ensure!(tally.lost.is_empty(), "lost {:?} of {}", tally.lost, tally.sent);
-    told(
+    record_fault(
         "clock of all nodes set back a year while agents run, then one agent killed and started",
         &format!("0 of {} packets lost; 3 new blocks in {}", tally.sent, took(worked)),
         &format!("ready after {}, alive for all {} later", took(ready), took(alive)),

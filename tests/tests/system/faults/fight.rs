@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use weft_proto::api::Reason;
-use weft_tests::captured_log::{told, took};
+use weft_tests::captured_log::{record_fault, took};
 use weft_tests::stats::ticks;
 use weft_tests::{Cluster, Node, Pod, Result, wait_until};
 
@@ -115,7 +115,7 @@ fn another_program_fights_weft() -> Result {
         wait_until("everything back", PATIENCE, || healed(node, &pods)).context(what)?;
         let back = start.elapsed();
         ensure!(share < 50.0, "{what}: {share:.0} % of a processor");
-        told(
+        record_fault(
             &format!("another program {what} in a loop"),
             &format!(
                 "`KernelFight` after {}; {:.1} repairs/s, {share:.0} % of a processor",

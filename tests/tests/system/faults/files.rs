@@ -8,8 +8,8 @@ use anyhow::{Context, ensure};
 use ipnet::IpNet;
 use ring::digest::{SHA256, digest};
 use weft_proto::names;
-use weft_tests::captured_log::{told, took};
-use weft_tests::seeded_rng::Dice;
+use weft_tests::captured_log::{record_fault, took};
+use weft_tests::seeded_rng::SeededRng;
 use weft_tests::{Cluster, Node, Pod, Result, audit, wait_until};
 
 use crate::faults::common::{PATIENCE, audit_all, wait_reachable};
@@ -29,7 +29,7 @@ const SPOILS: [Spoil; 6] =
     [Spoil::Empty, Spoil::Half, Spoil::FirstLine, Spoil::Flip, Spoil::Flip, Spoil::Noise];
 
 impl Spoil {
-    fn of(self, whole: &[u8], dice: &mut Dice) -> Vec<u8> {
+    fn of(self, whole: &[u8], rng: &mut SeededRng) -> Vec<u8> {
         match self {
             Self::Empty => Vec::new(),
             Self::Half => whole[..whole.len() / 2].to_vec(),
@@ -41,11 +41,11 @@ impl Spoil {
                 let mut bytes = whole.to_vec();
                 // Where there is something; most of a database is empty space.
                 let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
-                let at = used[dice.below(used.len())];
-                bytes[at] ^= 1 << dice.below(8);
+                let at = used[rng.below(used.len())];
+                bytes[at] ^= 1 << rng.below(8);
                 bytes
             }
-            Self::Noise => whole.iter().map(|_| dice.word() as u8).collect(),
+            Self::Noise => whole.iter().map(|_| rng.word() as u8).collect(),
         }
     }
 }
@@ -105,7 +105,7 @@ fn one_life(node: &mut Node, what: &str, names: &[&str], pods: &mut Vec<Pod>) ->
 
 #[test]
 fn every_file_spoilt_in_every_way() -> Result {
-    let mut dice = Dice::new("files");
+    let mut rng = SeededRng::new("files");
     let mut cluster = Cluster::builder().kubernetes().nodes(2).start()?;
     let mut pods = cluster.add_pods(2)?;
     cluster.wait_one_ledger()?;
@@ -149,7 +149,7 @@ fn every_file_spoilt_in_every_way() -> Result {
             let mut whole = Vec::new();
             for file in files {
                 let bytes = std::fs::read(file).with_context(|| file.display().to_string())?;
-                std::fs::write(file, spoil.of(&bytes, &mut dice))?;
+                std::fs::write(file, spoil.of(&bytes, &mut rng))?;
                 whole.push((file.clone(), bytes));
             }
             let what = format!("{names:?} spoilt: {spoil:?}");
@@ -172,7 +172,7 @@ fn every_file_spoilt_in_every_way() -> Result {
         }
         cluster.wait_one_ledger()?;
         audit_all(&cluster, &pods)?;
-        told(
+        record_fault(
             &format!("{} empty, cut, one bit flipped, random", names.join(", ")),
             &format!("{served} times served as before, {refused} times refused by name"),
             &match refused {
@@ -204,7 +204,7 @@ fn a_run_directory_removed_under_its_agent() -> Result {
     audit::wait_exactly(node, &pods.iter().collect::<Vec<_>>())?;
     let kept = node.request("GET", "/ip/somebody", b"")?.text();
     ensure!(kept == leased && !kept.is_empty(), "{leased:?} was leased, then {kept:?}");
-    told(
+    record_fault(
         "the run directory removed while the agent runs",
         "pods start again, and a restart knows every lease",
         &format!("token, socket and leases back after {}", took(back)),

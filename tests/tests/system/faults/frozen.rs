@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use weft_tests::captured_log::{told, took};
+use weft_tests::captured_log::{record_fault, took};
 use weft_tests::pinger::Pinger;
 use weft_tests::stream::Steady;
 use weft_tests::{Cluster, Pod, Result, env, wait_until};
@@ -62,7 +62,7 @@ fn freeze(cluster: &mut Cluster, number_of: usize, pods: &mut Vec<Pod>, what: &s
     stream.stop().context("TCP across the stopped agent")?;
     let tally = ping.stop()?;
     ensure!(tally.lost.is_empty(), "lost {:?} of {}", tally.lost, tally.sent);
-    told(
+    record_fault(
         &format!("agent of {what} stopped for {}", took(stopped)),
         &format!(
             "0 of {} packets of its pods lost; dead for the others after {}; they own new blocks, \

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use weft_proto::api::Reason;
-use weft_tests::captured_log::{told, took};
+use weft_tests::captured_log::{record_fault, took};
 use weft_tests::conditions::found;
 use weft_tests::pinger::Pinger;
 use weft_tests::{Cluster, Node, Pod, Result, env, stream, wait_until};
@@ -68,7 +68,7 @@ fn under_loss(cluster: &mut Cluster, pods: &mut Vec<Pod>, percent: u32) -> Resul
     wait_reachable(cluster, pods)?;
     audit_all(cluster, pods)?;
     ensure!(percent > 10 || dead == 0, "{dead} deaths at {percent} % of loss");
-    told(
+    record_fault(
         &format!("{percent} % of all packets between nodes lost, by chance"),
         &format!(
             "3 new blocks in {} ({} of {} pings lost), {dead} false deaths in {}, no \
@@ -130,7 +130,7 @@ fn a_cut_in_one_direction() -> Result {
     let well = start.elapsed();
     cluster.wait_one_ledger()?;
     audit_all(&cluster, &pods)?;
-    told(
+    record_fault(
         "asymmetric partition: nothing of node 1 reaches node 2",
         &format!(
             "status names it after {}; all nodes own new blocks, no address twice",
@@ -165,7 +165,7 @@ fn a_smaller_mtu() -> Result {
     let bits = stream::bulk(&pods[0], &pods[1], 2 << 20)?;
     pods.push(cluster.node(1).add_pod()?);
     ensure!(pods[2].mtu()? == 1350, "a new pod has MTU {}", pods[2].mtu()?);
-    told(
+    record_fault(
         "MTU of the nodes' devices lowered to 1400 while running",
         &format!(
             "status says 1350, and why, after {}; new pods get it; running pods' TCP adapts \
@@ -200,7 +200,7 @@ fn a_smaller_mtu() -> Result {
     }
     let back = wait_without(cluster.node(1), &[Reason::DataPath])?;
     ensure!(whole(&pods)?, "a packet of {LARGE} bytes at last");
-    told(
+    record_fault(
         "MTU lowered in between, where no node sees it",
         &format!("small packets flow; `DataPath` names the large ones after {}", took(named)),
         &format!("clean {} after the repair", took(back)),

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use anyhow::ensure;
 use weft_proto::api::Reason;
-use weft_tests::captured_log::{told, took};
+use weft_tests::captured_log::{record_fault, took};
 use weft_tests::pod::wait_all_reach;
 use weft_tests::{Cluster, Pod, Result, wait_until};
 
@@ -60,7 +60,7 @@ fn underlay_addresses_change_while_running() -> Result {
     pods.extend(cluster.add_pods(1)?);
     wait_both_families(&pods)?;
     cluster.assert_unique(&pods)?;
-    told(
+    record_fault(
         "underlay addresses of two of three nodes change at once (dual stack)",
         "pods keep their addresses, all reach all in both families, new pods start",
         &format!("by itself, after {}", took(moved)),
@@ -73,7 +73,7 @@ fn underlay_addresses_change_while_running() -> Result {
     let start = Instant::now();
     wait_without(cluster.node(3), &[Reason::NoUnderlay])?;
     wait_both_families(&pods)?;
-    told(
+    record_fault(
         "the address that NODE_IP names is taken from the node",
         &format!("`NoUnderlay` names it after {}", took(named)),
         &format!("{} after it is back", took(start.elapsed())),
@@ -109,7 +109,7 @@ fn underlay_addresses_come_after_the_agents() -> Result {
     let ready = cluster.wait_ready()?;
     let pods = cluster.add_pods(1)?;
     wait_reachable(&cluster, &pods)?;
-    told(
+    record_fault(
         "agents start before their nodes have an address",
         "they take the right one when it comes, not that of a Docker bridge",
         &format!("by itself, ready after {}", took(ready)),
@@ -135,7 +135,7 @@ fn an_address_change_leaves_every_lease() -> Result {
     cluster.wait_ready()?;
     pods.extend(cluster.add_pods(1)?);
     audit_all(&cluster, &pods)?;
-    told(
+    record_fault(
         "the underlay address of a node changes",
         "every lease, route, neighbour and rule as before, no address twice",
         &format!("by itself, after {}", took(back)),

@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use ipnet::IpNet;
 use weft_lab::netns::Netns;
 use weft_tests::apiserver::objects;
-use weft_tests::captured_log::{told, took};
+use weft_tests::captured_log::{record_fault, took};
 use weft_tests::pinger::Pinger;
 use weft_tests::policy_lab::PolicyLab;
 use weft_tests::{Cluster, Node, PATIENCE, Pod, Result, audit};
@@ -38,7 +38,7 @@ fn all_agents_killed_at_once() -> Result {
     wait_reachable(&cluster, &pods)?;
     let tally = ping.stop()?;
     ensure!(tally.lost.is_empty(), "lost {:?} of {}", tally.lost, tally.sent);
-    told(
+    record_fault(
         "all agents killed at once, a pod deleted meanwhile",
         &format!("0 of {} packets lost, leases as before, no address twice", tally.sent),
         &format!("all ready {} after the start, pods added after {}", took(ready), took(added)),
@@ -130,7 +130,7 @@ fn nodes_that_reboot() -> Result {
         pod.shim.pod("DEL", &pod.plan)?.ok("a late DEL")?;
     }
     audit_all(&cluster, &pods)?;
-    told(
+    record_fault(
         "a node reboots: kernel, /run and pods gone",
         "no lease of before is left, its blocks are, late DELs succeed",
         &format!("ready after {}, new pods reached by all after {}", took(ready), took(back)),
@@ -155,7 +155,7 @@ fn nodes_that_reboot() -> Result {
     audit_all(&cluster, &pods)?;
     let last = pods.last().context("pods")?;
     ensure!(last.mtu()? > 0, "a whole pod");
-    told(
+    record_fault(
         "all nodes lose power at once",
         "cluster, blocks and identities as before, no stale lease, no address twice",
         &format!("all ready {} after the start", took(ready)),

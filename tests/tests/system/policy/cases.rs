@@ -2,87 +2,88 @@
 
 use serde_json::{Value, json};
 use weft_tests::apiserver::objects;
-use weft_tests::seeded_rng::Dice;
+use weft_tests::seeded_rng::SeededRng;
 
 const SPACES: [&str; 3] = ["x", "y", "z"];
 const PODS: [&str; 3] = ["a", "b", "c"];
 
-fn pick<'a, T>(dice: &mut Dice, from: &'a [T]) -> &'a T {
-    &from[dice.below(from.len())]
+fn pick<'a, T>(rng: &mut SeededRng, from: &'a [T]) -> &'a T {
+    &from[rng.below(from.len())]
 }
 
-fn one_in(dice: &mut Dice, n: usize) -> bool {
-    dice.below(n) == 0
+fn one_in(rng: &mut SeededRng, n: usize) -> bool {
+    rng.below(n) == 0
 }
 
 /// A label selector over `key`, whose values are `values`.
-fn selector(dice: &mut Dice, key: &str, values: &[&str]) -> Value {
-    match dice.below(8) {
+fn selector(rng: &mut SeededRng, key: &str, values: &[&str]) -> Value {
+    match rng.below(8) {
         0 => json!({}),
-        1 | 2 => json!({ "matchLabels": { key: pick(dice, values) } }),
+        1 | 2 => json!({ "matchLabels": { key: pick(rng, values) } }),
         3 => {
-            let some = [pick(dice, values), pick(dice, values)];
+            let some = [pick(rng, values), pick(rng, values)];
             json!({ "matchExpressions": [{ "key": key, "operator": "In", "values": some }] })
         }
         4 => {
-            let one = [pick(dice, values)];
+            let one = [pick(rng, values)];
             json!({ "matchExpressions": [{ "key": key, "operator": "NotIn", "values": one }] })
         }
         5 => json!({ "matchExpressions": [{ "key": "extra", "operator": "Exists" }] }),
         6 => json!({ "matchExpressions": [{ "key": "extra", "operator": "DoesNotExist" }] }),
         _ => json!({
-            "matchLabels": { key: pick(dice, values) },
+            "matchLabels": { key: pick(rng, values) },
             "matchExpressions": [{ "key": "extra", "operator": "DoesNotExist" }],
         }),
     }
 }
 
-fn spaces(dice: &mut Dice) -> Value {
-    selector(dice, "ns", &SPACES)
+fn spaces(rng: &mut SeededRng) -> Value {
+    selector(rng, "ns", &SPACES)
 }
 
-fn pods(dice: &mut Dice) -> Value {
-    selector(dice, "pod", &PODS)
+fn pods(rng: &mut SeededRng) -> Value {
+    selector(rng, "pod", &PODS)
 }
 
 /// A block, with or without exceptions; `addresses` are those of pods.
-fn block(dice: &mut Dice, addresses: &[String]) -> Value {
-    let own = pick(dice, addresses);
+fn block(rng: &mut SeededRng, addresses: &[String]) -> Value {
+    let own = pick(rng, addresses);
     let v6 = own.contains(':');
     let of_family: Vec<&String> = addresses.iter().filter(|a| a.contains(':') == v6).collect();
-    let one = |dice: &mut Dice| format!("{}/{}", pick(dice, &of_family), if v6 { 128 } else { 32 });
+    let one =
+        |rng: &mut SeededRng| format!("{}/{}", pick(rng, &of_family), if v6 { 128 } else { 32 });
     let [all, range, part, foreign] = if v6 {
         ["::/0", "fd00:77::/48", "124", "2001:db8::/32"]
     } else {
         ["0.0.0.0/0", "10.32.0.0/12", "28", "192.0.2.0/24"]
     };
-    match dice.below(5) {
-        0 => json!({ "cidr": one(dice) }),
-        1 => json!({ "cidr": all, "except": [one(dice), one(dice)] }),
+    match rng.below(5) {
+        0 => json!({ "cidr": one(rng) }),
+        1 => json!({ "cidr": all, "except": [one(rng), one(rng)] }),
         2 => json!({ "cidr": range }),
-        3 => json!({ "cidr": format!("{own}/{part}"), "except": [one(dice)] }),
+        3 => json!({ "cidr": format!("{own}/{part}"), "except": [one(rng)] }),
         _ => json!({ "cidr": foreign }),
     }
 }
 
-fn peer(dice: &mut Dice, addresses: &[String]) -> Value {
-    match dice.below(4) {
-        0 => json!({ "podSelector": pods(dice) }),
-        1 => json!({ "namespaceSelector": spaces(dice) }),
-        2 => json!({ "namespaceSelector": spaces(dice), "podSelector": pods(dice) }),
-        _ => json!({ "ipBlock": block(dice, addresses) }),
+fn peer(rng: &mut SeededRng, addresses: &[String]) -> Value {
+    match rng.below(4) {
+        0 => json!({ "podSelector": pods(rng) }),
+        1 => json!({ "namespaceSelector": spaces(rng) }),
+        2 => json!({ "namespaceSelector": spaces(rng), "podSelector": pods(rng) }),
+        _ => json!({ "ipBlock": block(rng, addresses) }),
     }
 }
 
-fn port(dice: &mut Dice) -> Value {
-    let mut port = match dice.below(6) {
+fn port(rng: &mut SeededRng) -> Value {
+    let mut port = match rng.below(6) {
         0 => json!({}),
         1 => json!({ "port": 80 }),
         2 => json!({ "port": 81 }),
-        3 => json!({ "port": 79, "endPort": 80 + dice.below(2) }),
+        3 => json!({ "port": 79, "endPort": 80 + rng.below(2) }),
         4 => json!({ "port": "web" }),
         _ => {
-            json!({ "port": pick(dice, &["serve-80-tcp", "serve-81-udp", "serve-81-sctp", "no"]) })
+            json!({ "port": pick(rng, &["serve-80-tcp", "serve-81-udp", "serve-81-sctp", "no"]) })
         }
     };
     match port["port"].as_str() {
@@ -91,57 +92,57 @@ fn port(dice: &mut Dice) -> Value {
             let protocol = name.rsplit('-').next().unwrap_or_default().to_uppercase();
             port["protocol"] = json!(protocol);
         }
-        _ if one_in(dice, 3) => {}
-        _ => port["protocol"] = json!(pick(dice, &["TCP", "UDP", "SCTP"])),
+        _ if one_in(rng, 3) => {}
+        _ => port["protocol"] = json!(pick(rng, &["TCP", "UDP", "SCTP"])),
     }
     port
 }
 
-fn list(dice: &mut Dice, most: usize, mut item: impl FnMut(&mut Dice) -> Value) -> Value {
-    (0..=dice.below(most)).map(|_| item(dice)).collect()
+fn list(rng: &mut SeededRng, most: usize, mut item: impl FnMut(&mut SeededRng) -> Value) -> Value {
+    (0..=rng.below(most)).map(|_| item(rng)).collect()
 }
 
-fn rules(dice: &mut Dice, side: &str, addresses: &[String]) -> Value {
-    if one_in(dice, 5) {
+fn rules(rng: &mut SeededRng, side: &str, addresses: &[String]) -> Value {
+    if one_in(rng, 5) {
         return json!([]);
     }
-    list(dice, 2, |dice| {
+    list(rng, 2, |rng| {
         let mut rule = json!({});
-        if !one_in(dice, 4) {
-            rule[side] = list(dice, 2, |dice| peer(dice, addresses));
+        if !one_in(rng, 4) {
+            rule[side] = list(rng, 2, |rng| peer(rng, addresses));
         }
-        if !one_in(dice, 3) {
-            rule["ports"] = list(dice, 2, port);
+        if !one_in(rng, 3) {
+            rule["ports"] = list(rng, 2, port);
         }
         rule
     })
 }
 
 /// A NetworkPolicy in one of the three namespaces.
-pub(crate) fn network_policy(dice: &mut Dice, name: &str, addresses: &[String]) -> Value {
-    let mut spec = json!({ "podSelector": pods(dice) });
-    match dice.below(4) {
+pub(crate) fn network_policy(rng: &mut SeededRng, name: &str, addresses: &[String]) -> Value {
+    let mut spec = json!({ "podSelector": pods(rng) });
+    match rng.below(4) {
         0 => {}
         1 => spec["policyTypes"] = json!(["Ingress"]),
         2 => spec["policyTypes"] = json!(["Egress"]),
         _ => spec["policyTypes"] = json!(["Ingress", "Egress"]),
     }
-    if !one_in(dice, 4) {
-        spec["ingress"] = rules(dice, "from", addresses);
+    if !one_in(rng, 4) {
+        spec["ingress"] = rules(rng, "from", addresses);
     }
-    if !one_in(dice, 3) {
-        spec["egress"] = rules(dice, "to", addresses);
+    if !one_in(rng, 3) {
+        spec["egress"] = rules(rng, "to", addresses);
     }
-    objects::network_policy(SPACES[dice.below(SPACES.len())], name, spec)
+    objects::network_policy(SPACES[rng.below(SPACES.len())], name, spec)
 }
 
-fn cluster_peer(dice: &mut Dice, egress: bool, addresses: &[String]) -> Value {
-    let pods_of = |dice: &mut Dice| json!({ "pods": { "namespaceSelector": spaces(dice), "podSelector": pods(dice) } });
-    match dice.below(if egress { 4 } else { 2 }) {
-        0 => json!({ "namespaces": spaces(dice) }),
-        1 => pods_of(dice),
+fn cluster_peer(rng: &mut SeededRng, egress: bool, addresses: &[String]) -> Value {
+    let pods_of = |rng: &mut SeededRng| json!({ "pods": { "namespaceSelector": spaces(rng), "podSelector": pods(rng) } });
+    match rng.below(if egress { 4 } else { 2 }) {
+        0 => json!({ "namespaces": spaces(rng) }),
+        1 => pods_of(rng),
         2 => {
-            let own = pick(dice, addresses);
+            let own = pick(rng, addresses);
             let length = if own.contains(':') { 128 } else { 32 };
             json!({ "networks": [format!("{own}/{length}"), "192.0.2.0/24"] })
         }
@@ -151,44 +152,44 @@ fn cluster_peer(dice: &mut Dice, egress: bool, addresses: &[String]) -> Value {
 }
 
 /// Names belong to pods: they are not taken together with blocks and nodes.
-fn cluster_port(dice: &mut Dice, named: bool) -> Value {
-    let protocol = *pick(dice, &["tcp", "udp", "sctp"]);
-    match dice.below(4) {
+fn cluster_port(rng: &mut SeededRng, named: bool) -> Value {
+    let protocol = *pick(rng, &["tcp", "udp", "sctp"]);
+    match rng.below(4) {
         0 if named => json!({ "destinationNamedPort": "web" }),
         1 => json!({ protocol: { "destinationPort": { "range": { "start": 79, "end": 80 } } } }),
-        _ => json!({ protocol: { "destinationPort": { "number": 80 + dice.below(2) } } }),
+        _ => json!({ protocol: { "destinationPort": { "number": 80 + rng.below(2) } } }),
     }
 }
 
-fn cluster_rules(dice: &mut Dice, side: &str, tier: &str, addresses: &[String]) -> Value {
-    list(dice, 2, |dice| {
+fn cluster_rules(rng: &mut SeededRng, side: &str, tier: &str, addresses: &[String]) -> Value {
+    list(rng, 2, |rng| {
         let actions: &[&str] =
             if tier == "Admin" { &["Accept", "Deny", "Pass"] } else { &["Accept", "Deny"] };
-        let mut rule = json!({ "action": pick(dice, actions) });
-        rule[side] = list(dice, 2, |dice| cluster_peer(dice, side == "to", addresses));
-        if !one_in(dice, 2) {
+        let mut rule = json!({ "action": pick(rng, actions) });
+        rule[side] = list(rng, 2, |rng| cluster_peer(rng, side == "to", addresses));
+        if !one_in(rng, 2) {
             let peers = rule[side].as_array().map_or(&[][..], Vec::as_slice);
             let pods = peers.iter().all(|p| p["networks"].is_null() && p["nodes"].is_null());
-            rule["protocols"] = list(dice, 2, |dice| cluster_port(dice, pods));
+            rule["protocols"] = list(rng, 2, |rng| cluster_port(rng, pods));
         }
         rule
     })
 }
 
 /// A ClusterNetworkPolicy.
-pub(crate) fn cluster_policy(dice: &mut Dice, name: &str, addresses: &[String]) -> Value {
-    let tier = *pick(dice, &["Admin", "Baseline"]);
-    let subject = if one_in(dice, 2) {
-        json!({ "namespaces": spaces(dice) })
+pub(crate) fn cluster_policy(rng: &mut SeededRng, name: &str, addresses: &[String]) -> Value {
+    let tier = *pick(rng, &["Admin", "Baseline"]);
+    let subject = if one_in(rng, 2) {
+        json!({ "namespaces": spaces(rng) })
     } else {
-        json!({ "pods": { "namespaceSelector": spaces(dice), "podSelector": pods(dice) } })
+        json!({ "pods": { "namespaceSelector": spaces(rng), "podSelector": pods(rng) } })
     };
-    let mut spec = json!({ "tier": tier, "priority": dice.below(5), "subject": subject });
-    if !one_in(dice, 3) {
-        spec["ingress"] = cluster_rules(dice, "from", tier, addresses);
+    let mut spec = json!({ "tier": tier, "priority": rng.below(5), "subject": subject });
+    if !one_in(rng, 3) {
+        spec["ingress"] = cluster_rules(rng, "from", tier, addresses);
     }
-    if !one_in(dice, 3) {
-        spec["egress"] = cluster_rules(dice, "to", tier, addresses);
+    if !one_in(rng, 3) {
+        spec["egress"] = cluster_rules(rng, "to", tier, addresses);
     }
     objects::cluster_network_policy(name, spec)
 }

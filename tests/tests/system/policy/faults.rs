@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use weft_tests::apiserver::objects;
 use weft_tests::policy_lab::PolicyLab;
-use weft_tests::seeded_rng::Dice;
+use weft_tests::seeded_rng::SeededRng;
 use weft_tests::{PATIENCE, Result, env, wait_until};
 
 use crate::policy::{addresses, cases, half_open, lab, lab_with, world};
@@ -245,7 +245,7 @@ fn unknown_pods_are_open_or_closed_as_set() -> Result {
 #[test]
 fn pods_come_and_go_while_policies_change() -> Result {
     let rounds: usize = env::number("WEFT_POLICY_CHURN").unwrap_or(24);
-    let mut dice = Dice::new("churn");
+    let mut rng = SeededRng::new("churn");
     let mut lab = lab()?;
     // Whoever has the label may reach x/a; nobody else, and nobody at all the others of x.
     lab.api.put(&objects::network_policy(
@@ -259,8 +259,8 @@ fn pods_come_and_go_while_policies_change() -> Result {
     let ips = addresses(&lab);
     let (mut seen, mut inherited) = (std::collections::BTreeSet::new(), 0);
     for round in 0..rounds {
-        let node = 1 + dice.below(3);
-        let friend = dice.below(2) == 0;
+        let node = 1 + rng.below(3);
+        let friend = rng.below(2) == 0;
         let labels: &[(&str, &str)] = if friend { &[("friend", "yes")] } else { &[] };
         let name = format!("guest{round}");
         let uid = lab.bind("y", &name, node, labels)?;
@@ -269,7 +269,7 @@ fn pods_come_and_go_while_policies_change() -> Result {
         let old = pod.clone();
         // Always at the same place of the matrix.
         lab.enter("y", "guest", pod)?;
-        let mut noise = cases::network_policy(&mut dice, "noise", &ips);
+        let mut noise = cases::network_policy(&mut rng, "noise", &ips);
         noise["metadata"]["namespace"] = json!("z");
         lab.api.put(&noise)?;
         lab.running("y", &name, &old)?;

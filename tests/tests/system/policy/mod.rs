@@ -17,7 +17,7 @@ use weft_tests::apiserver::objects;
 use weft_tests::cluster::Builder;
 use weft_tests::policy::{NodePlan, Plan, PodPlan};
 use weft_tests::policy_lab::{LabPod, PolicyLab};
-use weft_tests::seeded_rng::Dice;
+use weft_tests::seeded_rng::SeededRng;
 use weft_tests::{Result, env};
 
 /// For the cases of an ordinary run.
@@ -85,67 +85,67 @@ fn remove_policy(lab: &PolicyLab, (kind, object): &(&str, Value)) -> Result {
 }
 
 /// One change of what the API server holds; what it was.
-fn change(lab: &mut PolicyLab, dice: &mut Dice, case: usize) -> Result<String> {
+fn change(lab: &mut PolicyLab, rng: &mut SeededRng, case: usize) -> Result<String> {
     let known = policies(lab)?;
     let ips = addresses(lab);
-    match dice.below(10) {
+    match rng.below(10) {
         0..=3 => {
             for policy in &known {
                 remove_policy(lab, policy)?;
             }
-            let (plain, cluster) = (1 + dice.below(4), dice.below(3));
+            let (plain, cluster) = (1 + rng.below(4), rng.below(3));
             for n in 0..plain {
-                lab.api.put(&cases::network_policy(dice, &format!("p{case}-{n}"), &ips))?;
+                lab.api.put(&cases::network_policy(rng, &format!("p{case}-{n}"), &ips))?;
             }
             for n in 0..cluster {
-                lab.api.put(&cases::cluster_policy(dice, &format!("c{case}-{n}"), &ips))?;
+                lab.api.put(&cases::cluster_policy(rng, &format!("c{case}-{n}"), &ips))?;
             }
             Ok(format!("{plain} policies and {cluster} of the cluster"))
         }
         4 => {
-            lab.api.put(&cases::network_policy(dice, &format!("p{case}"), &ips))?;
+            lab.api.put(&cases::network_policy(rng, &format!("p{case}"), &ips))?;
             Ok("one policy more".to_owned())
         }
         5 if !known.is_empty() => {
-            let policy = &known[dice.below(known.len())];
+            let policy = &known[rng.below(known.len())];
             remove_policy(lab, policy)?;
             Ok(format!("{} deleted", meta(&policy.1, "name")))
         }
         6 if !known.is_empty() => {
-            let (kind, old) = &known[dice.below(known.len())];
+            let (kind, old) = &known[rng.below(known.len())];
             let name = meta(old, "name");
             let new = match *kind {
                 "networkpolicies" => {
-                    let mut new = cases::network_policy(dice, &name, &ips);
+                    let mut new = cases::network_policy(rng, &name, &ips);
                     new["metadata"]["namespace"] = old["metadata"]["namespace"].clone();
                     new
                 }
-                _ => cases::cluster_policy(dice, &name, &ips),
+                _ => cases::cluster_policy(rng, &name, &ips),
             };
             lab.api.put(&new)?;
             Ok(format!("{name} updated"))
         }
         7 => {
-            let space = ["x", "y", "z"][dice.below(3)];
-            lab.api.edit("namespaces", "", space, |object| relabel(object, "ns", space, dice))?;
+            let space = ["x", "y", "z"][rng.below(3)];
+            lab.api.edit("namespaces", "", space, |object| relabel(object, "ns", space, rng))?;
             Ok(format!("namespace {space} relabelled"))
         }
         8 => {
             let names: Vec<String> = lab.pods.keys().cloned().collect();
-            let name = &names[dice.below(names.len())];
+            let name = &names[rng.below(names.len())];
             let (space, pod) = name.split_once('/').unwrap_or_default();
-            lab.api.edit("pods", space, pod, |object| relabel(object, "pod", pod, dice))?;
+            lab.api.edit("pods", space, pod, |object| relabel(object, "pod", pod, rng))?;
             Ok(format!("pod {name} relabelled"))
         }
-        _ => recreate(lab, dice),
+        _ => recreate(lab, rng),
     }
 }
 
 /// Toggles the label `extra`, or lets the name's label tell another name, or the right one.
-fn relabel(object: &mut Value, key: &str, name: &str, dice: &mut Dice) {
+fn relabel(object: &mut Value, key: &str, name: &str, rng: &mut SeededRng) {
     let labels = &mut object["metadata"]["labels"];
-    match dice.below(3) {
-        0 => labels[key] = json!(["a", "x", "other"][dice.below(3)]),
+    match rng.below(3) {
+        0 => labels[key] = json!(["a", "x", "other"][rng.below(3)]),
         1 => labels[key] = json!(name),
         _ => {
             if let Some(map) = labels.as_object_mut()
@@ -159,16 +159,16 @@ fn relabel(object: &mut Value, key: &str, name: &str, dice: &mut Dice) {
 
 /// A pod goes, and comes again with other labels: policies are there before it.
 /// When its ADD answers, it may do nothing that it must not.
-fn recreate(lab: &mut PolicyLab, dice: &mut Dice) -> Result<String> {
+fn recreate(lab: &mut PolicyLab, rng: &mut SeededRng) -> Result<String> {
     let names: Vec<String> = lab.pods.keys().cloned().collect();
-    let name = names[dice.below(names.len())].clone();
+    let name = names[rng.below(names.len())].clone();
     let (space, pod) = name.split_once('/').unwrap_or_default();
     let old = lab.pods[&name].clone();
     lab.remove(space, pod, &old)?;
     lab.converge()?;
-    let value = ["a", "b", "c"][dice.below(3)];
+    let value = ["a", "b", "c"][rng.below(3)];
     let mut labels = vec![("pod", value)];
-    if dice.below(2) == 0 {
+    if rng.below(2) == 0 {
         labels.push(("extra", "yes"));
     }
     let (new, reused) = again(lab, space, pod, &old, &labels)?;
@@ -203,29 +203,29 @@ fn again(
 
 #[test]
 fn truth_table() -> Result {
-    table(lab()?, Dice::new("truth table"), env::number("WEFT_POLICY_CASES"))
+    table(lab()?, SeededRng::new("truth table"), env::number("WEFT_POLICY_CASES"))
 }
 
 /// The same where every pod has an address of each family: cells of both.
 #[test]
 fn truth_table_of_both_families() -> Result {
-    table(lab_of("10.32.1.0/25,fd00:77::/48")?, Dice::new("both families"), Some(WITH_IPV6))
+    table(lab_of("10.32.1.0/25,fd00:77::/48")?, SeededRng::new("both families"), Some(WITH_IPV6))
 }
 
 #[test]
 fn truth_table_of_ipv6_alone() -> Result {
     let lab = lab_with(|b| b.without_ipv4().range("fd00:77::/121"))?;
-    table(lab, Dice::new("IPv6 alone"), Some(WITH_IPV6))
+    table(lab, SeededRng::new("IPv6 alone"), Some(WITH_IPV6))
 }
 
-fn table(mut lab: PolicyLab, mut dice: Dice, wanted: Option<usize>) -> Result {
+fn table(mut lab: PolicyLab, mut rng: SeededRng, wanted: Option<usize>) -> Result {
     let start = Instant::now();
     let first = world::check(&mut lab, "without policies")?;
     assert_eq!(first.cells, first.open, "without policies everything is open");
     let (mut cells, mut open, mut case, mut reused) = (0, 0, 0, 0);
     while wanted.map_or(start.elapsed() < BUDGET, |wanted| case < wanted) {
         case += 1;
-        let what = change(&mut lab, &mut dice, case)?;
+        let what = change(&mut lab, &mut rng, case)?;
         reused += usize::from(what.contains("old address"));
         let tally = world::check(&mut lab, &format!("case {case}: {what}"))?;
         cells += tally.cells;
@@ -341,7 +341,7 @@ fn plan(lab: &PolicyLab) -> Plan {
 #[test]
 fn every_field_and_every_pair() -> Result {
     let every = std::env::var("WEFT_POLICY_CASES").is_ok_and(|text| text == "all");
-    let mut dice = Dice::new("pairs of fields");
+    let mut rng = SeededRng::new("pairs of fields");
     let mut lab = lab()?;
     let (world, mut cases) = weft_tests::policy::cases(&plan(&lab));
     for space in &world.namespaces {
@@ -357,7 +357,7 @@ fn every_field_and_every_pair() -> Result {
         })?;
     }
     for at in (1..cases.len()).rev() {
-        cases.swap(at, dice.below(at + 1));
+        cases.swap(at, rng.below(at + 1));
     }
     let start = Instant::now();
     let (mut done, mut cells, mut open) = (0, 0, 0);

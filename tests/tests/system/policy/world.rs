@@ -8,7 +8,7 @@ use serde_json::Value;
 use weft_policy::state::Protocol;
 use weft_tests::Result;
 use weft_tests::policy::Objects;
-use weft_tests::policy::naive::{self, Connection, Way};
+use weft_tests::policy::naive::{self, Connection, Half};
 use weft_tests::policy_lab::{LabPod, PolicyLab, status};
 use weft_tests::prober::Expect;
 
@@ -36,7 +36,7 @@ pub(crate) fn objects(lab: &PolicyLab) -> Result<Objects> {
 
 /// What a matrix came to.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Tally {
+pub(crate) struct MatrixResult {
     /// Cells tried.
     pub(crate) cells: usize,
     /// Those that got through, as they should.
@@ -44,19 +44,23 @@ pub(crate) struct Tally {
 }
 
 /// Every cell is as the API says, once the agents have caught up.
-pub(crate) fn check(lab: &mut PolicyLab, what: &str) -> Result<Tally> {
+pub(crate) fn check(lab: &mut PolicyLab, what: &str) -> Result<MatrixResult> {
     lab.converge()?;
     compare(lab, what)
 }
 
 /// Every cell is as the API says, now.
-pub(crate) fn compare(lab: &mut PolicyLab, what: &str) -> Result<Tally> {
+pub(crate) fn compare(lab: &mut PolicyLab, what: &str) -> Result<MatrixResult> {
     let objects = objects(lab)?;
     compare_with(lab, what, &objects)
 }
 
 /// Every cell is as these objects say.
-pub(crate) fn compare_with(lab: &mut PolicyLab, what: &str, objects: &Objects) -> Result<Tally> {
+pub(crate) fn compare_with(
+    lab: &mut PolicyLab,
+    what: &str,
+    objects: &Objects,
+) -> Result<MatrixResult> {
     let open = std::cell::Cell::new(0);
     let allowed = |from: IpAddr, to: IpAddr, protocol, port| {
         let connection = Connection { from, to, protocol: word(protocol), port };
@@ -70,7 +74,7 @@ pub(crate) fn compare_with(lab: &mut PolicyLab, what: &str, objects: &Objects) -
     };
     let (wrong, cells) = lab.compare(expected)?;
     if wrong.is_empty() {
-        return Ok(Tally { cells, open: open.get() });
+        return Ok(MatrixResult { cells, open: open.get() });
     }
     let mut text = format!("{what}: {} of {cells} cells are wrong", wrong.len());
     for one in wrong.iter().take(SHOWN) {
@@ -122,8 +126,8 @@ pub(crate) fn not_more_open(
     let may = |from: IpAddr, to: IpAddr, protocol, port| {
         let connection = Connection { from, to, protocol: word(protocol), port };
         let half = |way| naive::half(&objects, connection, way);
-        let egress = new.contains(&to) && !known || half(Way::Egress);
-        let ingress = new.contains(&from) && !known || half(Way::Ingress);
+        let egress = new.contains(&to) && !known || half(Half::Egress);
+        let ingress = new.contains(&from) && !known || half(Half::Ingress);
         from == to || moves.contains(&from) || moves.contains(&to) || egress && ingress
     };
     let (wrong, _) =

@@ -9,7 +9,7 @@ use anyhow::{Context, bail, ensure};
 use weft_lab::pods::{Call, IFNAME, Shim};
 use weft_proto::attachment::AttachmentKey;
 use weft_tests::datagrams::Datagrams;
-use weft_tests::pinger::{Pinger, Tally};
+use weft_tests::pinger::{PingStats, Pinger};
 use weft_tests::stream::Steady;
 use weft_tests::{Cluster, Node, PATIENCE, Pod, Result, audit, binaries, wait_until};
 
@@ -223,7 +223,7 @@ impl Traffic {
 
     /// Nothing was lost; how much was sent.
     pub(crate) fn stop(self) -> Result<String> {
-        let tallies = |all: Vec<Result<Tally>>| -> Result<(usize, usize)> {
+        let tallies = |all: Vec<Result<PingStats>>| -> Result<(usize, usize)> {
             let all = all.into_iter().collect::<Result<Vec<_>>>()?;
             let sent = all.iter().map(|tally| tally.sent).sum();
             Ok((sent, all.iter().map(|tally| tally.lost.len()).sum()))

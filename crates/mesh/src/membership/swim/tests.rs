@@ -12,7 +12,7 @@ struct World {
     cut_after: u8,
     /// So many of a hundred packets are lost.
     loss: u32,
-    dice: SmallRng,
+    rng: SmallRng,
 }
 
 fn id(n: u8) -> NodeId {
@@ -22,8 +22,8 @@ fn id(n: u8) -> NodeId {
 impl World {
     fn new(count: u8) -> Self {
         let nodes = (1..=count).map(|n| (id(n), Swim::new(id(n), 1, u64::from(n)))).collect();
-        let dice = SmallRng::seed_from_u64(1);
-        let mut world = Self { now: Instant::now(), nodes, cut_after: 0, loss: 0, dice };
+        let rng = SmallRng::seed_from_u64(1);
+        let mut world = Self { now: Instant::now(), nodes, cut_after: 0, loss: 0, rng };
         for n in 2..=count {
             world.connect(1, n, 1);
         }
@@ -46,7 +46,7 @@ impl World {
         }
         for (from, to, data) in mail {
             let cut = |n: NodeId| n.0[0] <= self.cut_after;
-            if cut(from) != cut(to) || self.dice.random_ratio(self.loss, 100) {
+            if cut(from) != cut(to) || self.rng.random_ratio(self.loss, 100) {
                 continue;
             }
             if let Some(node) = self.nodes.get_mut(&to) {

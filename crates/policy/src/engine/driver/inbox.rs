@@ -136,7 +136,7 @@ impl Driver {
                 if self.config.drop_established {
                     job.changed = tracker.affected(&delta);
                 }
-                if self.rules.table.in_sync { self.write(&edit) } else { self.look() }
+                if self.rules.table.in_sync { self.write(&edit) } else { self.reconcile_full() }
             }
             _ if known => {
                 self.rules.stage = Stage::Following(Tracker::of(self.knowledge.world.state()));
@@ -150,7 +150,7 @@ impl Driver {
                     restricted = self.knowledge.world.state().subjects.len(),
                     "initial policy sync complete"
                 );
-                self.look()
+                self.reconcile_full()
             }
             Stage::Holding(_) => self.hold(),
             Stage::Waiting => Ok(()),

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, anyhow};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::unistd::Pid;
-use weft_tests::cpu_pin::pin;
+use weft_tests::cpu_pin::pin_to_cpu;
 use weft_tests::stats::percentile;
 
 use super::arrangements::Path;
@@ -64,9 +64,9 @@ impl Load {
     pub(crate) fn run(self, path: &Path) -> Result<f64> {
         let to = SocketAddr::new(path.address, PORT);
         match self {
-            Self::TcpRr => path.from.run(|| pin().and_then(|()| tcp_rr(to)))?,
-            Self::UdpRr => path.from.run(|| pin().and_then(|()| udp_rr(to)))?,
-            Self::TcpCrr => path.from.run(|| pin().and_then(|()| tcp_crr(to)))?,
+            Self::TcpRr => path.from.run(|| pin_to_cpu().and_then(|()| tcp_rr(to)))?,
+            Self::UdpRr => path.from.run(|| pin_to_cpu().and_then(|()| udp_rr(to)))?,
+            Self::TcpCrr => path.from.run(|| pin_to_cpu().and_then(|()| tcp_crr(to)))?,
             Self::Streams(count) => streams(path, to, count),
         }
         .with_context(|| format!("{} from {} to {to}", self.name().0, path.from.name()))
@@ -176,7 +176,7 @@ impl Server {
         let all = sched_getaffinity(Pid::from_raw(0))?;
         // Both threads wait in the kernel and end with the program.
         std::thread::spawn(move || {
-            let _ = pin();
+            let _ = pin_to_cpu();
             while let Ok((stream, _)) = tcp.accept() {
                 let _ = serve(stream, all);
             }
@@ -184,7 +184,7 @@ impl Server {
         udp.set_read_timeout(Some(Duration::from_millis(100)))?;
         let stopped = Arc::clone(&stop);
         std::thread::spawn(move || {
-            let _ = pin();
+            let _ = pin_to_cpu();
             let _ = echo(&udp, &stopped);
         });
         Ok(Self { stop })

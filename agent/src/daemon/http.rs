@@ -1,0 +1,40 @@
+//! Starts the HTTP endpoints.
+
+use std::sync::Arc;
+
+use tokio::net::{TcpListener, UnixListener};
+use tokio::task::JoinSet;
+use weft_host::machine;
+
+use super::{App, listeners};
+use crate::api;
+use crate::api::backend::Backend;
+
+/// Serves them in `tasks`.
+pub(crate) fn serve(
+    tasks: &mut JoinSet<()>,
+    app: &Arc<App>,
+    local: (Option<TcpListener>, Option<UnixListener>),
+    token: api::Token,
+) {
+    let backend: Arc<dyn Backend> = Arc::clone(app) as Arc<dyn Backend>;
+    let limits = api::Limits::default();
+    let stats = Arc::new(api::ApiStats::default());
+    let options = api::ApiOptions {
+        token,
+        callers: app.config.api_callers,
+        limits,
+        stats: Arc::clone(&stats),
+        pending: Arc::default(),
+    };
+    let (port, socket) = local;
+    if port.is_none() {
+        machine::spawn_in(tasks, listeners::port_later(Arc::clone(app), options.clone()));
+    }
+    if socket.is_some() {
+        machine::spawn_in(tasks, listeners::socket_again(Arc::clone(app), options.clone()));
+    }
+    let forever = std::future::pending();
+    machine::spawn_in(tasks, api::serve(port, socket, backend, options, forever));
+    machine::spawn_in(tasks, listeners::for_readers(Arc::clone(app), limits, stats));
+}
