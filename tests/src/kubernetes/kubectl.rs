@@ -1,14 +1,17 @@
 //! The API, through kubectl of the same version.
 
+use std::env;
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 use weft_lab::netns::Netns;
+
+use crate::manifest;
 
 /// Longest any one request may take.
 const REQUEST: &str = "--request-timeout=20s";
@@ -58,15 +61,28 @@ impl Kubectl {
         self.start(arguments, None)
     }
 
+    /// `kubectl weft`, with the plugin of this checkout; what it has said, if it succeeds.
+    pub fn weft(&self, arguments: &[&str]) -> Result<String> {
+        let ours = [manifest::path("deploy"), self.exe.with_file_name("")];
+        let path = env::var_os("PATH").unwrap_or_default();
+        let path = env::join_paths(ours.into_iter().chain(env::split_paths(&path)))?;
+        let mut command = self.command();
+        command.env("PATH", path).env("KUBECONFIG", &self.kubeconfig).arg("weft").args(arguments);
+        let Output { status, stdout, stderr } = command.stdin(Stdio::null()).output()?;
+        let said = String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned();
+        ensure!(status.success(), "kubectl weft {}: {status}: {said}", arguments.join(" "));
+        Ok(said)
+    }
+
+    fn command(&self) -> Command {
+        let Some(netns) = &self.netns else { return Command::new(&self.exe) };
+        let mut command = Command::new("nsenter");
+        command.arg(format!("--net={}", netns.path().display())).arg(&self.exe);
+        command
+    }
+
     fn start(&self, arguments: &[&str], input: Option<&[u8]>) -> Result<Output> {
-        let mut command = match &self.netns {
-            None => Command::new(&self.exe),
-            Some(netns) => {
-                let mut command = Command::new("nsenter");
-                command.arg(format!("--net={}", netns.path().display())).arg(&self.exe);
-                command
-            }
-        };
+        let mut command = self.command();
         let cache = self.kubeconfig.with_file_name("kubectl-cache");
         let mut child = command
             .arg("--kubeconfig")

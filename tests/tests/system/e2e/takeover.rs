@@ -2,27 +2,25 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use weft_lab::flannel::RANGE;
 use weft_lab::netns::Netns;
 use weft_proto::api::Health;
+use weft_tests::Result;
 use weft_tests::kubernetes::kubectl::{list, text};
 use weft_tests::kubernetes::pods::{self, HTTP, PodNetns, http};
 use weft_tests::kubernetes::report::Report;
 use weft_tests::kubernetes::weft::{self, AgentOf, Manifest};
 use weft_tests::kubernetes::{Family, KubeCluster, KubeNode, flannel};
 use weft_tests::stream::Steady;
-use weft_tests::{Result, wait_until};
 
 use crate::e2e::queries::Queries;
 use crate::e2e::workloads::{self, BULK, Service};
 use crate::e2e::{PATIENCE, disruptions, reach};
 
-/// How long all nodes may take to get another manifest, one after the other.
-const ROLLOUT: Duration = Duration::from_secs(600);
 /// Host port of the pod `ported`.
 const PORTED: u16 = 8089;
 /// Where a server outside of the cluster listens.
@@ -33,7 +31,7 @@ const OUTSIDE: u16 = 9100;
 fn flannel_is_taken_over() -> Result {
     let mut report = Report::new("weft takes over from flannel, three nodes");
     if KubeCluster::chosen_families()? != [Family::V4] || !report.wants("flannel") {
-        println!("left out: flannel is taken over with IPv4 alone, and where it is asked for");
+        println!("left out: this test has flannel with IPv4 alone, and where it is asked for");
         return Ok(());
     }
     let cluster = report.must("a cluster with flannel", || {
@@ -53,37 +51,52 @@ fn flannel_is_taken_over() -> Result {
         let count = traffic.flows.len();
         Ok((traffic, format!("{count}, and queries over UDP")))
     })?;
-    report.must("TAKEOVER=wait", || {
-        set(&cluster, "wait")?;
-        cluster.kubectl().wait("agents that say what would happen", PATIENCE, || {
-            cluster.nodes().iter().try_for_each(says_what_would_happen)?;
-            Ok(true)
+    let kubectl = cluster.kubectl();
+    report.must("takeover --check", || {
+        install(&cluster)?;
+        let mut said = String::new();
+        kubectl.wait("agents that say what would happen", PATIENCE, || {
+            said = kubectl.weft(&["takeover", "--check"])?;
+            Ok(said.matches("can change over").count() == cluster.nodes().len())
         })?;
         let ports = bridged(&cluster)?;
         ensure!(ports.iter().all(|count| *count > 0), "pods have left their bridge: {ports:?}");
         Ok(((), format!("devices on the bridges: {ports:?}")))
     })?;
-    report.must("TAKEOVER=on", || {
-        let took = set(&cluster, "on")?;
-        weft::wait_ready(&cluster, PATIENCE)?;
-        let counted = weft::wait_counted(&cluster, PATIENCE)?;
+    let take_over = || {
+        let start = Instant::now();
+        kubectl.weft(&["takeover", "--all"])?;
+        let took = start.elapsed();
         ensure!(bridged(&cluster)? == [0; 3], "left on the bridges: {:?}", bridged(&cluster)?);
+        Ok(((), format!("all pods are weft's after {:.0} s", took.as_secs_f64())))
+    };
+    report.must("takeover --all", take_over)?;
+    report.must("takeover --undo --all", || {
+        kubectl.weft(&["takeover", "--undo", "--all"])?;
+        let ports = bridged(&cluster)?;
+        ensure!(ports.iter().all(|count| *count > 0), "pods are not back: {ports:?}");
+        Ok(((), format!("devices on the bridges: {ports:?}")))
+    })?;
+    report.must("takeover --all, with a policy", || {
+        let pods = workloads::attach(&cluster)?;
+        kubectl.apply(&[policy()])?;
+        let ((), took) = take_over()?;
+        // At once: whoever has run the command counts on it.
+        let refused = refused(&pods)?;
+        kubectl.delete(&["networkpolicy", "single"])?;
+        weft::wait_counted(&cluster, PATIENCE)?;
         for node in cluster.nodes() {
             let status = AgentOf(node).status()?;
             ensure!(status.health == Health::Ok, "{}: {:?}", node.name(), status.conditions);
         }
         same(&before, &cluster)?;
-        Ok(((), format!("{counted} pods are weft's after {:.0} s", took.as_secs_f64())))
+        Ok(((), format!("{took}; {refused} pods are refused, the others not")))
     })?;
     report.step("reachability", || reach::all(&cluster));
-    report.step("a policy for a pod of flannel", || policy(&cluster));
     report.step("new pods", || new_pods(&cluster));
-    report.must("TAKEOVER=finish", || {
-        set(&cluster, "finish")?;
-        wait_until("nothing of flannel is left", PATIENCE, || {
-            cluster.nodes().iter().try_for_each(nothing_left)?;
-            Ok(true)
-        })?;
+    report.must("takeover --finish --all", || {
+        kubectl.weft(&["takeover", "--finish", "--all"])?;
+        cluster.nodes().iter().try_for_each(nothing_left)?;
         weft::wait_ready(&cluster, PATIENCE)?;
         same(&before, &cluster)?;
         Ok(((), "devices, routes, rules and files are gone".to_owned()))
@@ -106,19 +119,12 @@ fn ported(cluster: &KubeCluster) -> Result {
     pods::wait_running(cluster, "app=ported", 1, PATIENCE).map(drop)
 }
 
-/// Installs weft with this wish, and waits until each node has heard of it.
-fn set(cluster: &KubeCluster, wish: &str) -> Result<Duration> {
+/// Installs weft, which is to wait.
+fn install(cluster: &KubeCluster) -> Result {
     let kubectl = cluster.kubectl();
     let manifest = Manifest::load(kubectl)?.env("IPALLOC_RANGE", RANGE)?;
-    manifest.env("TAKEOVER", wish)?.apply(kubectl)?;
-    kubectl.wait("the rollout", ROLLOUT, || disruptions::rolled_out(cluster))
-}
-
-fn says_what_would_happen(node: &KubeNode) -> Result {
-    let conditions = AgentOf(node).status()?.conditions;
-    let said = conditions.iter().any(|it| it.message.contains("pods while they run"));
-    ensure!(said, "{}: {conditions:?}", node.name());
-    Ok(())
+    manifest.env("TAKEOVER", "wait")?.apply(kubectl)?;
+    kubectl.wait("the rollout", PATIENCE, || disruptions::rolled_out(cluster)).map(drop)
 }
 
 /// How many devices are ports of each node's bridge.
@@ -208,32 +214,29 @@ impl Traffic {
 }
 
 /// Only `peer` may reach `single`, which flannel has made.
-fn policy(cluster: &KubeCluster) -> Result<String> {
+fn policy() -> Value {
     let select = |app: &str| json!({"matchLabels": {"app": app}});
-    cluster.kubectl().apply(&[json!({
+    json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
         "metadata": {"name": "single", "namespace": "default"},
         "spec": {
             "podSelector": select("single"),
             "ingress": [{"from": [{"podSelector": select("peer")}]}],
         },
-    })])?;
-    let pods = workloads::attach(cluster)?;
+    })
+}
+
+/// How many pods that policy refuses; an error unless these are all that it should.
+fn refused(pods: &[PodNetns]) -> Result<usize> {
     let to = pods.iter().find(|it| it.pod.name.starts_with("single-")).context("no `single`")?;
     let at = to.pod.at(Family::V4, HTTP)?;
     let mut refused = 0;
-    let holds = wait_until("the policy holds", PATIENCE, || {
-        refused = 0;
-        for from in pods.iter().filter(|it| it.pod.name != to.pod.name) {
-            let (allowed, answer) =
-                (from.pod.name.starts_with("peer-"), http(from, at, "/hostname"));
-            ensure!(answer.is_ok() == allowed, "{}: {answer:?}", from.pod.name);
-            refused += usize::from(!allowed);
-        }
-        Ok(true)
-    });
-    cluster.kubectl().delete(&["networkpolicy", "single"])?;
-    Ok(format!("after {:.1} s {refused} pods are refused, the others not", holds?.as_secs_f64()))
+    for from in pods.iter().filter(|it| it.pod.name != to.pod.name) {
+        let (allowed, answer) = (from.pod.name.starts_with("peer-"), http(from, at, "/hostname"));
+        ensure!(answer.is_ok() == allowed, "{}: {answer:?}", from.pod.name);
+        refused += usize::from(!allowed);
+    }
+    Ok(refused)
 }
 
 /// They reach the old ones, and are reached by them.
@@ -257,9 +260,9 @@ fn new_pods(cluster: &KubeCluster) -> Result<String> {
 
 /// But for the empty chains that the plugin `portmap` shares among networks.
 fn nothing_left(node: &KubeNode) -> Result {
-    let look = "ip -brief link; ls /etc/cni/net.d; ip route; iptables-save";
+    let look = "ip -brief link; ls /etc/cni/net.d /var/lib/cni/*; ip route; iptables-save";
     let said = node.exec(&["sh", "-c", look])?;
-    let words = ["cni0", "flannel", "FLANNEL", "CNI-DN-"];
+    let words = ["cni0", "cbr0", "flannel", "FLANNEL", "CNI-DN-"];
     let left: Vec<&str> =
         said.lines().filter(|line| words.iter().any(|word| line.contains(word))).collect();
     ensure!(left.is_empty(), "{}: {left:#?}", node.name());
