@@ -69,8 +69,6 @@ if [ "$profile" = dist ]; then
     # (glibc 2.36); with an older one the programs would not start, which is tried below.
     # Linkers that cannot pack those of arm64 say so, and leave them.
     list=$plugin'"-Clink-arg=-Wl,-z,pack-relative-relocs"'
-    # Unwind tables only for functions that a panic can pass.
-    list+=',"-Cforce-unwind-tables=no"'
     # Added to the flags of .cargo/config.toml, for these builds only.
     libc() { echo "target.'cfg(all(target_os = \"linux\", target_env = \"$1\"))'.rustflags"; }
     flags=(--config "$(libc gnu)=[$list]" --config "$(libc musl)=[$plugin]")

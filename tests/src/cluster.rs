@@ -107,6 +107,25 @@ impl Cluster {
         self.entry.programs()
     }
 
+    /// A node loses its power and gets it back: its agent, these `pods`, and all but its disk are gone.
+    pub fn power_cut(&mut self, number: usize, pods: &[Netns]) -> Result<()> {
+        let (underlay, plan) = (self.underlay(), self.plan.clone());
+        let node = self.node_mut(number);
+        node.kill9()?;
+        pods.iter().try_for_each(Netns::delete)?;
+        // The cable first
+        underlay.ip(&format!("link del {}\n", node.plan.port))?;
+        node.netns().delete()?;
+        std::fs::remove_dir_all(node.spec().run_dir())?;
+        node.netns().create()?;
+        underlay.ip(&format!(
+            "link add {port} type veth peer name eth0 netns {netns}\nlink set {port} master br0 up\n",
+            port = node.plan.port,
+            netns = node.plan.netns
+        ))?;
+        node.netns().ip(&plan.node_links(&node.plan))
+    }
+
     /// Waits until all running agents can serve ADD; how long that took.
     pub fn wait_ready(&mut self) -> Result<Duration> {
         let start = Instant::now();

@@ -145,8 +145,8 @@ pub(super) enum Cmd {
         #[command(flatten)]
         output: OutputArg,
     },
-    /// From flannel or Weave Net to weft with running pods, one node after another; without nodes: what
-    /// would happen on this machine
+    /// From flannel, Canal or Weave Net to weft with running pods, one node after another; without
+    /// nodes: what would happen on this machine
     Takeover {
         /// Names of nodes
         nodes: Vec<String>,

@@ -189,6 +189,10 @@ async fn serve(mut config: Config) -> Result<End> {
     };
 
     let before = takeover::record(&config);
+    tokio::select! {
+        () = takeover::await_predecessor(&config, before.as_ref()) => {}
+        () = stop.wait() => return Ok(End::Asked),
+    }
     let dataplane = Dataplane::start(dataplane_config(&config, me, &boot, before.as_ref()))?;
     let mut underlay = dataplane.underlay();
     if underlay.is_empty() {

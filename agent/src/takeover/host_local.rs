@@ -12,6 +12,7 @@ use weft_proto::attachment::Alias;
 
 use super::Record;
 use super::cache::{self, Attached};
+use super::networks::Kind;
 
 /// Frees the addresses of pods that have ended while they were weft's, and takes those of pods that weft
 /// has made. `pods` are all that live.
@@ -54,6 +55,9 @@ pub(super) fn remove(config: &Config, record: &Record) {
     cached(root, &record.name).for_each(|pod| forget(root, &pod));
     if let Some(dir) = reservations(root, &record.name) {
         let _ = fs::remove_dir_all(dir);
+    }
+    if record.kind() == Kind::Flannel {
+        let _ = fs::remove_dir_all(root.join("flannel"));
     }
 }
 

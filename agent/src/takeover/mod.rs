@@ -109,6 +109,12 @@ impl Record {
         Kind::of(&self.plugin).unwrap_or(Kind::Flannel)
     }
 
+    /// The pods that it still has. Its bridge and tunnels may be gone.
+    fn survey(&self, config: &Config) -> Result<Plan> {
+        let layout = Layout { gateways: self.gateways(), ..self.predecessor().find()? };
+        survey_node(config, self.kind(), &self.bridge, &layout)
+    }
+
     /// This node's part of the pod network.
     fn parts(&self) -> Vec<IpNet> {
         if self.parts.is_empty() { vec![self.gateway.trunc()] } else { self.parts.clone() }
@@ -149,7 +155,7 @@ pub(crate) fn begin(config: &Config) -> Result<Option<Record>> {
         return Err(Blocked(waiting(&network, &plan)).into());
     }
     let Some(gateway) = plan.gateways.first().copied() else { return Ok(None) };
-    if let Err(error) = kind.reserve(&plan) {
+    if let Err(error) = kind.reserve(gateway, &plan.parts) {
         return Err(blocked(&network, &[format!("{error:#}")]));
     }
     let (bridge, gateway6, parts) = (name.to_owned(), plan.gateways.get(1).copied(), plan.parts);
@@ -181,7 +187,7 @@ fn network(config: &Config) -> Option<Network> {
 
 /// What would happen, and all that is in the way.
 fn examine(config: &Config, kind: Kind, name: &str) -> Result<Plan> {
-    let mut plan = look(config, kind, name, &kind.on_node(name)?)?;
+    let mut plan = survey_node(config, kind, name, &kind.on_node(name)?)?;
     kind.judge(config, &mut plan)?;
     if let Some(option) = missing_kernel_option(plan.gateways.iter().any(|it| it.addr().is_ipv6()))
     {
@@ -200,10 +206,23 @@ fn examine(config: &Config, kind: Kind, name: &str) -> Result<Plan> {
     Ok(plan)
 }
 
-fn look(config: &Config, kind: Kind, name: &str, layout: &Layout) -> Result<Plan> {
-    let mut cache = cache::read(&config.cni_cache_dir).unwrap_or_default();
-    kind.complete(&mut cache, layout)?;
+fn survey_node(config: &Config, kind: Kind, name: &str, layout: &Layout) -> Result<Plan> {
+    let mut cache = Vec::new();
+    if !layout.devices.is_empty() {
+        cache = cache::read(&config.cni_cache_dir).unwrap_or_default();
+        kind.complete(&mut cache, layout)?;
+    }
     Ok(survey::plan(name, layout, &cache, &config.ranges))
+}
+
+/// Waits for what the other network has to do before weft's data plane starts.
+pub(crate) async fn await_predecessor(config: &Config, record: Option<&Record>) {
+    let Some(record) = record.filter(|record| record.kind() == Kind::Weave) else { return };
+    if config.takeover != Takeover::Finish
+        && let Err(error) = weave::await_start(config, record.gateway, &record.parts).await
+    {
+        tracing::warn!("going on without Weave Net: {error:#}");
+    }
 }
 
 /// Takes over all pods, before this life touches anything else.
@@ -245,13 +264,7 @@ fn spare(app: &App, record: &Record) {
 /// Takes over all pods that the other network still has: first their leases, which say that their addresses
 /// are in use, then their devices. True if there were any.
 pub(crate) fn adopt(app: &App, record: &Record) -> Result<bool> {
-    let before = record.predecessor();
-    let layout = Layout { gateways: record.gateways(), ..before.find()? };
-    if layout.devices.is_empty() {
-        app.condition(Reason::TakeoverClash, None);
-        return Ok(false);
-    }
-    let plan = look(&app.config, record.kind(), &record.bridge, &layout)?;
+    let plan = record.survey(&app.config)?;
     let (mut taken, mut clashing) = (Vec::new(), Vec::new());
     for pod in plan.pods {
         let key = &pod.alias.key;
@@ -274,7 +287,7 @@ pub(crate) fn adopt(app: &App, record: &Record) -> Result<bool> {
     if taken.is_empty() {
         return Ok(false);
     }
-    weft_dataplane::takeover::adopt(&app.config.node_name, &taken, &before)?;
+    weft_dataplane::takeover::adopt(&app.config.node_name, &taken, &record.predecessor())?;
     tracing::info!(pods = taken.len(), "taken over from {}", record.plugin);
     Ok(true)
 }

@@ -97,10 +97,10 @@ impl Kind {
     }
 
     /// Makes sure that the old network does not give away what weft is about to.
-    pub(super) fn reserve(self, plan: &Plan) -> Result<()> {
+    pub(super) fn reserve(self, gateway: IpNet, parts: &[IpNet]) -> Result<()> {
         match self {
             Self::Flannel | Self::Canal => Ok(()),
-            Self::Weave => weave::reserve(plan),
+            Self::Weave => weave::reserve(gateway, parts),
         }
     }
 

@@ -6,7 +6,7 @@ use weft_proto::api::Stage;
 use weft_proto::attachment::Alias;
 
 use super::survey::Network;
-use super::{Record, UNSUPPORTED, examine, look, network, record};
+use super::{Record, UNSUPPORTED, examine, network, record};
 use weft_config::Config;
 
 /// This node, as it is.
@@ -30,16 +30,16 @@ pub(super) fn find(config: &Config) -> Result<Found> {
         plugin: record.plugin,
         bridge: Some(record.bridge),
     };
-    let Some(network) = record.map(taken).or_else(|| network(config)) else {
+    let Some(network) = record.clone().map(taken).or_else(|| network(config)) else {
         return Ok(Found::default());
     };
     let Some((kind, name)) = network.supported() else {
         let obstacles = vec![UNSUPPORTED.to_owned()];
         return Ok(Found { stage, network: Some(network.plugin), pods: Vec::new(), obstacles });
     };
-    let plan = match stage {
-        Stage::Over => look(config, kind, name, &kind.on_node(name)?)?,
-        _ => examine(config, kind, name)?,
+    let plan = match record {
+        Some(record) => record.survey(config)?,
+        None => examine(config, kind, name)?,
     };
     let pods = plan.pods.into_iter().map(|pod| pod.alias).collect();
     Ok(Found { stage, network: Some(network.plugin), pods, obstacles: plan.obstacles })

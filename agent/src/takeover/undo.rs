@@ -12,7 +12,7 @@ use weft_proto::ledger::{Op, Outcome};
 
 use super::conditions::{unfinished, untold};
 use super::networks::Kind;
-use super::{AGAIN, Blocked, PATIENCE, RECORD, Record, host_local, look, off};
+use super::{AGAIN, Blocked, PATIENCE, RECORD, Record, host_local, off};
 use crate::daemon::App;
 use crate::pods::cni;
 use weft_config::Config;
@@ -97,12 +97,11 @@ pub(super) fn give_back_all(config: &Config, record: &Record) -> Result<()> {
 
 /// Tells the network before who has which address: its own pods, and those of weft's that `live`.
 fn tell(config: &Config, record: &Record, live: impl Fn(&Alias) -> bool) -> Result<()> {
-    let (kind, bridge) = (record.kind(), &record.bridge);
-    let plan = look(config, kind, bridge, &kind.on_node(bridge)?)?;
+    let plan = record.survey(config)?;
     let mut pods = weft_dataplane::attached()?;
     pods.retain(live);
     pods.extend(plan.pods.into_iter().map(|pod| pod.alias));
-    kind.hand_back(config, record, &pods)
+    record.kind().hand_back(config, record, &pods)
 }
 
 /// Removes what is left of the network before, and starts the agent anew, as one of many that never had

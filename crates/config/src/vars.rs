@@ -202,7 +202,7 @@ pub const VARS: &[Var] = &[
     Var::new("TAKEOVER", "off", "off, wait, on, undo or finish")
         .words(&["off", "wait", "on", "undo", "finish"])
         .example("wait")
-        .help("whether a node that has flannel or Weave Net changes over with its running pods; wait: when `agent takeover` says so"),
+        .help("whether a node that has flannel, Canal or Weave Net changes over with its running pods; wait: when `agent takeover` says so"),
     Var::new("CNI_CACHE_DIR", "/var/lib/cni", DIR)
         .help("where container runtimes note who has which interface: read for TAKEOVER"),
     Var::new("KUBERNETES", "auto", "auto or off").words(AUTO)

@@ -7,6 +7,7 @@ pub mod codec;
 pub mod conntrack;
 pub mod devconf;
 pub mod events;
+pub mod generic;
 pub mod lists;
 pub mod neighbours;
 pub mod nft;

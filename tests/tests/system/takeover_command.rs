@@ -141,6 +141,58 @@ fn a_takeover_that_is_cut_off_ends_well() -> Result<()> {
     stop(traffic)
 }
 
+/// Without the API server no node can start for the first time, but those that have changed go on.
+#[test]
+fn a_takeover_outlasts_the_api_server() -> Result<()> {
+    let (mut cluster, old) = waiting(OldNetwork::Flannel, true)?;
+    let traffic = everywhere(&old.pods)?;
+    succeeds(cluster.node(1), &["n1"])?;
+    cluster.api()?.stop()?;
+    let wish = json!({ "node": "n2", "wish": "on" }).to_string();
+    let answer = cluster.node(1).request("POST", "/v1/takeover", wish.as_bytes())?;
+    ensure!(answer.code == 200, "{}", answer.text());
+    cluster.node(2).wait_log(&["taking over from flannel"], PATIENCE)?;
+    cluster.node_mut(1).restart()?;
+    cluster.api_mut()?.resume()?;
+    wait_stages(cluster.node(1), &[Some(Stage::Over), Some(Stage::Over), Some(Stage::Before)])?;
+    succeeds(cluster.node(1), &["--all"])?;
+    ensure!(all_pods_left(&cluster, &old)? == [0; 3], "not all pods are weft's");
+    stop(traffic)
+}
+
+#[test]
+fn a_node_reboots_while_others_still_have_flannel() -> Result<()> {
+    reboot(OldNetwork::Flannel)
+}
+
+#[test]
+fn a_node_reboots_while_others_still_have_weave_net() -> Result<()> {
+    reboot(OldNetwork::Weave)
+}
+
+fn reboot(network: OldNetwork) -> Result<()> {
+    let (mut cluster, mut old) = waiting(network, true)?;
+    succeeds(cluster.node(2), &["n1", "n2"])?;
+    let lost: Vec<_> = old.pods.drain(..2).map(|pod| pod.netns()).collect();
+    let traffic = everywhere(&old.pods)?;
+    old.agents.drain(..old.agents.len().min(1));
+    cluster.power_cut(1, &lost)?;
+    // weft's agent is the quicker one.
+    cluster.node_mut(1).start()?;
+    std::thread::sleep(Duration::from_secs(2));
+    let node = cluster.node(1);
+    let (directory, conf_dir) = (&node.spec().directory, node.spec().conf_dir());
+    old.agents.extend(network.wire(&cluster.plan, &node.plan, directory, &conf_dir)?);
+    cluster.node_mut(1).wait_ready(PATIENCE)?;
+    let new = cluster.node(1).add_pod()?;
+    for pod in &old.pods {
+        new.wait_ping(pod.address, PATIENCE)?;
+    }
+    succeeds(cluster.node(2), &["--all"])?;
+    ensure!(all_pods_left(&cluster, &old)? == [0; 3], "not all pods are weft's");
+    stop(traffic)
+}
+
 #[test]
 fn a_definite_variable_wins_and_only_root_can_ask() -> Result<()> {
     let network = OldNetwork::Flannel;

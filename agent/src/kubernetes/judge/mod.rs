@@ -150,7 +150,7 @@ pub(crate) fn range_overlap(error: &anyhow::Error) -> Condition {
         Health::Broken,
         Reason::RangeOverlap,
         format!("{error:#}"),
-        "if that is of flannel or Weave Net, and its pods are to keep running: TAKEOVER=wait says how. If another \
+        "if that is of flannel, Canal or Weave Net, and its pods are to keep running: TAKEOVER=wait says how. If another \
          pod network has left it behind (cni0, flannel.1, weave): reboot this node, as its pods must \
          start anew; the start goes on by itself once nothing is in the way",
     )

@@ -8,14 +8,16 @@ mod ring;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
+use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use ipnet::IpNet;
 use weft_config::Config;
 use weft_dataplane::takeover::device_names;
+use weft_host::machine;
 use weft_proto::attachment::{Alias, AttachmentKey};
 use weft_proto::ledger::list;
-use weft_proto::names::EXPOSE_ID;
+use weft_proto::names::{BRIDGE, EXPOSE_ID};
 use weft_proto::settings::EncryptionMode;
 
 use super::survey::{PAUSE_INSTEAD, Plan};
@@ -29,6 +31,8 @@ const JOINT: &str = "vethwe-bridge";
 pub(super) const PORTS: RangeInclusive<u16> = 6781..=6784;
 /// Whose weft's addresses are for its agent.
 const RESERVED: &str = "weft";
+/// How long its agent may take to start after weft's. It may have been deleted.
+const START: Duration = Duration::from_secs(60);
 
 /// A pod's device. Its plugin tells the runtime addresses only.
 pub(super) fn device(pod: &AttachmentKey) -> String {
@@ -85,6 +89,24 @@ pub(super) fn judge(config: &Config, plan: &mut Plan) {
     }
 }
 
+/// After a reboot, lets its agent start first: that refuses to beside weft's routes. And it has forgotten
+/// which addresses are weft's.
+pub(super) async fn await_start(config: &Config, gateway: IpNet, parts: &[IpNet]) -> Result<()> {
+    if machine::blocking(device_names).await??.contains(BRIDGE) {
+        return Ok(());
+    }
+    let deadline = Instant::now() + START;
+    loop {
+        let (config, parts) = (config.clone(), parts.to_vec());
+        let reserved = move || answers(&config).then(|| reserve(gateway, &parts));
+        if let Some(reserved) = machine::blocking(reserved).await? {
+            return reserved;
+        }
+        ensure!(Instant::now() < deadline, "its agent has not started within {START:?}");
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+}
+
 /// Its agent runs on this node.
 pub(super) fn answers(config: &Config) -> bool {
     config.http_addr.port() != client::ADDRESS.port() && client::report().is_ok()
@@ -105,11 +127,10 @@ fn ipv4(address: IpAddr) -> Option<Ipv4Addr> {
 }
 
 /// Keeps all free addresses of these blocks for weft.
-pub(super) fn reserve(plan: &Plan) -> Result<()> {
-    let Some(gateway) = plan.gateways.first() else { return Ok(()) };
+pub(super) fn reserve(gateway: IpNet, parts: &[IpNet]) -> Result<()> {
     let owned = client::owned()?;
-    let taken: BTreeSet<IpAddr> = owned.into_values().flatten().collect();
-    for address in plan.parts.iter().flat_map(addresses).filter(|ip| !taken.contains(ip)) {
+    let taken: BTreeSet<IpAddr> = owned.into_values().flatten().chain([gateway.addr()]).collect();
+    for address in parts.iter().flat_map(addresses).filter(|ip| !taken.contains(ip)) {
         client::claim(RESERVED, IpNet::new(address, gateway.prefix_len())?)?;
     }
     Ok(())

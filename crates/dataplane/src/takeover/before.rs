@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use netlink_sys::protocols::NETLINK_XFRM;
+use netlink_sys::protocols::{NETLINK_GENERIC, NETLINK_XFRM};
 use nix::libc::{RTM_GETLINK, RTPROT_BOOT};
 use weft_proto::Family;
 
@@ -16,8 +16,12 @@ use crate::model::{HostFacts, HostRoute, Kind, Link, Op};
 use crate::observe;
 use weft_netlink::codec::{Writer, attr, ip, text, u16_at, u32_at};
 use weft_netlink::devconf::link_header;
+use weft_netlink::generic;
 use weft_netlink::nft::ndp::Advertisement;
-use weft_netlink::socket::Requests;
+use weft_netlink::socket::{Refused, Requests};
+
+/// The switch of Open vSwitch behind Weave Net's bridge, where it has its fast datapath.
+const DATAPATH: &str = "datapath";
 
 /// The network that a node had before, and whose pods it has taken over: until it is removed, its
 /// devices, addresses and routes are no mistake.
@@ -173,6 +177,10 @@ impl Predecessor {
             let own = mover.indexes.keys().filter(|name| self.has(name));
             let ops: Vec<Op> = own.cloned().map(Op::DelLink).collect();
             mover.apply(&ops)?;
+            let datapath = mover.links.get(DATAPATH).filter(|_| self.is_shared());
+            if datapath.is_some_and(|link| link.kind == Kind::Other("openvswitch".to_owned())) {
+                remove_datapath().map_err(|e| failed("remove Weave Net's datapath", &e))?;
+            }
             rules::remove_ended_host_ports(&mut mover.nft)
                 .and_then(|()| rules::remove_agents_rules(&mut mover.nft))
                 .map_err(|e| failed("remove the other network's rules", &e))
@@ -183,6 +191,22 @@ impl Predecessor {
     pub fn is_there(&self) -> Result<bool, DataplaneError> {
         Ok(device_names()?.iter().any(|name| self.has(name)))
     }
+}
+
+/// Only Open vSwitch can remove it. Its tunnel goes with it, and frees the port.
+fn remove_datapath() -> Result<(), Refused> {
+    const OVS_DP_CMD_DEL: u8 = 2;
+    const VERSION: u8 = 2;
+    const OVS_DP_ATTR_NAME: u16 = 1;
+    let mut socket = Requests::open(NETLINK_GENERIC)?;
+    let family = generic::family(&mut socket, "ovs_datapath")?;
+    let request = |w: &mut Writer| {
+        w.raw(&[OVS_DP_CMD_DEL, VERSION, 0, 0]);
+        // No index: the name says which.
+        w.raw(&[0; 4]);
+        w.attr_str(OVS_DP_ATTR_NAME, DATAPATH);
+    };
+    socket.ask(family, request, |_, _| {})
 }
 
 /// The names of all devices.

@@ -10,13 +10,8 @@ use weft_proto::names::WIREGUARD;
 
 use super::model::{Device, Key, Op, PeerChange, Seen};
 use weft_netlink::codec::{self, Writer, attr, attrs, ip, u16_at};
+use weft_netlink::generic;
 use weft_netlink::socket::{Refused, Requests};
-
-/// Who knows the numbers of the other families.
-const CONTROLLER: u16 = 16;
-const GET_FAMILY: u8 = 3;
-const FAMILY_ID: u16 = 1;
-const FAMILY_NAME: u16 = 2;
 
 const GET_DEVICE: u8 = 0;
 const SET_DEVICE: u8 = 1;
@@ -97,16 +92,7 @@ impl WireGuard {
 
     /// The number of WireGuard's messages. It may be another once the module was loaded again.
     fn family(&mut self) -> Result<u16, Refused> {
-        let ask = |w: &mut Writer| {
-            w.raw(&[GET_FAMILY, 1, 0, 0]);
-            w.attr_str(FAMILY_NAME, "wireguard");
-        };
-        let mut found = None;
-        self.socket.ask(CONTROLLER, ask, |_, payload| {
-            let id = payload.get(4..).and_then(|body| attr(body, FAMILY_ID));
-            found = found.or(id.and_then(|id| u16_at(id, 0)));
-        })?;
-        found.ok_or_else(|| io::Error::from_raw_os_error(nix::libc::ENOENT).into())
+        generic::family(&mut self.socket, "wireguard")
     }
 }
 

@@ -48,25 +48,9 @@ fn all_agents_killed_at_once() -> Result {
 
 /// A power cut and what follows: the kernel's state, `/run` and all pods are gone.
 fn power_cut(cluster: &mut Cluster, number: usize, pods: &[Pod]) -> Result {
-    let underlay = cluster.underlay();
-    let plan = cluster.plan.clone();
-    let node = cluster.node_mut(number);
-    node.kill9()?;
-    for pod in pods.iter().filter(|pod| pod.shim.netns == node.netns()) {
-        pod.netns().delete()?;
-    }
-    // The cable first: the kernel takes its time with the rest of a namespace.
-    underlay.ip(&format!("link del {}\n", node.plan.port))?;
-    node.netns().delete()?;
-    std::fs::remove_dir_all(node.spec().run_dir())?;
-    node.netns().create()?;
-    underlay.ip(&format!(
-        "link add {port} type veth peer name eth0 netns {netns}\nlink set {port} master br0 up\n",
-        port = node.plan.port,
-        netns = node.plan.netns
-    ))?;
-    let links = plan.node_links(&node.plan);
-    node.netns().ip(&links)
+    let host = cluster.node(number).netns();
+    let here = pods.iter().filter(|pod| pod.shim.netns == host);
+    cluster.power_cut(number, &here.map(Pod::netns).collect::<Vec<_>>())
 }
 
 /// What it owned it still owns; there may be more by now.
