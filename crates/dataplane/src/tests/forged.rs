@@ -323,8 +323,9 @@ fn an_odd_datagram_gets_past_no_rule() {
         for port in [MESH_PORT, 4000] {
             send_frame(&pod_ns, &odd(bridge_mac("n1"), pod.mac, port, length));
         }
-        assert_eq!(heard(&other), "forged", "it is well made");
     }
+    // Linux 6.18 takes both kinds, 7.3 not all of them.
+    assert_eq!(heard(&other), "forged", "it is well made");
     ns.run(|| {
         let socket = UdpSocket::bind("[::]:0").unwrap();
         socket.send_to(b"true", ("fd00:32::1", MESH_PORT)).unwrap();
