@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use nix::libc::{EBUSY, RTM_DELNEIGH, RTM_NEWNEIGH, RTM_SETLINK};
+use nix::libc::{EBUSY, IFF_UP, RTM_DELNEIGH, RTM_NEWNEIGH, RTM_SETLINK};
 use weft_proto::attachment::Alias;
 use weft_proto::names::{POD_GROUP, bridge_mac, host_ifname};
 
@@ -197,7 +197,7 @@ impl Mover {
     ) -> Result<(), DataplaneError> {
         let master = self.index(bridge);
         let ports = pods.iter().map(|pod| {
-            self.set_link(&name(pod), "put on its bridge", move |w| {
+            self.set_link_up(&name(pod), "put on its bridge", move |w| {
                 w.attr_u32(IFLA_MASTER, master);
                 w.attr_u32(IFLA_GROUP, 0);
                 devconf::write_answers(w, false);
@@ -227,7 +227,7 @@ impl Mover {
         let mut devices = Devices::new();
         for pod in pods {
             let (Some(origin), dev) = (&pod.origin, name(pod)) else { continue };
-            self.send(&[self.set_link(&dev, "restore", |w| {
+            self.send(&[self.set_link_up(&dev, "restore", |w| {
                 w.attr(1, &CALICO_MAC);
                 w.attr_u32(IFLA_GROUP, 0);
             })])?;
@@ -297,10 +297,31 @@ impl Mover {
         what: &str,
         attributes: impl Fn(&mut Writer) + 'static,
     ) -> Change<'static> {
+        self.set_link_flags(dev, what, 0, attributes)
+    }
+
+    /// The same, and it is up afterwards: a life that was cut off while it renamed the device has left
+    /// it down.
+    fn set_link_up(
+        &self,
+        dev: &str,
+        what: &str,
+        attributes: impl Fn(&mut Writer) + 'static,
+    ) -> Change<'static> {
+        self.set_link_flags(dev, what, IFF_UP.cast_unsigned(), attributes)
+    }
+
+    fn set_link_flags(
+        &self,
+        dev: &str,
+        what: &str,
+        flags: u32,
+        attributes: impl Fn(&mut Writer) + 'static,
+    ) -> Change<'static> {
         let index = self.index(dev);
         let change = move |w: &mut Writer, seq: u32| {
             w.message(RTM_SETLINK, F_ACK, seq, |w| {
-                link_header(w, index, 0, 0);
+                link_header(w, index, flags, flags);
                 attributes(w);
             });
         };
@@ -309,7 +330,7 @@ impl Mover {
 
     /// Gives a device all that one of a pod has, but its independence of a bridge.
     fn prepare(&self, dev: &str, mac: Mac) -> Change<'static> {
-        self.set_link(dev, "prepare", move |w| {
+        self.set_link_up(dev, "prepare", move |w| {
             w.attr(1, &mac);
             devconf::write_answering(w, false);
         })

@@ -324,3 +324,20 @@ fn a_routed_pod_finds_its_gateways_there_and_back() {
 fn this_kernel_has_what_adopted_pods_need() {
     assert_eq!(Ns::new("options").run(|| missing_kernel_option(true)), None);
 }
+
+/// Before Linux 6.2 a device is down while it gets its name, and the agent may be killed then.
+#[test]
+fn a_device_that_was_left_down_comes_up() {
+    let node = Ns::new("down");
+    node.sh(
+        "ip link add cni0 type bridge && ip addr add 10.244.1.1/24 dev cni0 && ip link set cni0 up",
+    );
+    let (inside, pod) = pod(&node, "a", "10.244.1.10");
+    let pods = std::slice::from_ref(&pod);
+    for (device, back) in [("vetha".to_owned(), false), (name(&pod), true)] {
+        node.sh(&format!("ip link set {device} down"));
+        let change = if back { give_back } else { adopt };
+        node.run(|| change("n1", pods, &flannel())).unwrap();
+        inside.sh("ping -c1 -w9 10.244.1.1");
+    }
+}
