@@ -24,14 +24,19 @@ pub(crate) fn run(env: &Env, conf: &Conf, agent: &Agent) -> Result<(), CniError>
     let mut host = Socket::open().map_err(|error| {
         CniError::new(code::KERNEL, format!("cannot open a netlink socket: {error}"))
     })?;
-    let end = link_named(&mut host, &names::host_ifname(&env.key.container_id, &env.key.ifname))?;
-    let adopted = end.and_then(|end| Alias::parse(&end.alias)).filter(|it| it.origin.is_some());
+    let name = names::host_ifname(&env.key.container_id, &env.key.ifname);
+    let end = link_named(&mut host, &name)?;
+    let alias = end.as_ref().and_then(|end| Alias::parse(&end.alias));
+    let adopted = alias.filter(|alias| alias.origin.is_some());
     let mut wrong = Vec::new();
     let (inside, addresses) = match adopted {
         Some(alias) => (check_adopted(env, &alias.addresses, &mut wrong)?, alias.addresses),
         None => check_result(env, conf, &mut wrong)?,
     };
-    check_host(&mut host, env, &inside, &addresses, &mut wrong)?;
+    match end {
+        Some(end) => check_host(&mut host, &end, &inside, &addresses, &mut wrong)?,
+        None => wrong.push(format!("host end {name} is gone")),
+    }
     if !wrong.is_empty() {
         return Err(failed(wrong.join("; ")));
     }
@@ -189,16 +194,12 @@ fn check_pod(
 
 fn check_host(
     host: &mut Socket,
-    env: &Env,
+    end: &LinkView,
     inside: &LinkView,
     addresses: &[IpAddr],
     wrong: &mut Vec<String>,
 ) -> Result<(), CniError> {
-    let name = names::host_ifname(&env.key.container_id, &env.key.ifname);
-    let Some(end) = link_named(host, &name)? else {
-        wrong.push(format!("host end {name} is gone"));
-        return Ok(());
-    };
+    let name = &end.name;
     if end.peer != Some(inside.index) || inside.peer != Some(end.index) {
         wrong.push(format!("{name} is not the other end of {}", inside.name));
     }

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_proto::attachment::Alias;
@@ -39,12 +40,23 @@ pub(crate) fn answer(pod: &Alias, mac: Mac) -> Option<Advertisement> {
 
 /// The option that this kernel was built without, though pods with or without IPv6 need it.
 pub fn missing_kernel_option(ipv6: bool) -> Option<&'static str> {
+    // A node that waits asks every few seconds, and each try is a transaction that other programs see.
+    // What the kernel has, it keeps.
+    static FOUND: [AtomicBool; 2] = [const { AtomicBool::new(false) }; 2];
+    let found = &FOUND[usize::from(ipv6)];
+    if found.load(Ordering::Relaxed) {
+        return None;
+    }
     let mut socket = Requests::open(NETLINK_NETFILTER).ok()?;
     if !knows(&mut socket, NETDEV, Rule::default().for_this_host()) {
         return Some("CONFIG_NF_TABLES_NETDEV");
     }
     let answer = Rule::default().advertise(Advertisement { mac: [0; 6], overrides: true });
-    (ipv6 && !knows(&mut socket, NETDEV, answer)).then_some("CONFIG_NFT_FWD_NETDEV")
+    if ipv6 && !knows(&mut socket, NETDEV, answer) {
+        return Some("CONFIG_NFT_FWD_NETDEV");
+    }
+    found.store(true, Ordering::Relaxed);
+    None
 }
 
 /// Makes the kernel take all frames that come in by these devices, and by no others. True if it

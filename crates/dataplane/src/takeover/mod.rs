@@ -63,10 +63,8 @@ pub fn adopt(node_name: &str, pods: &[Alias], before: &Predecessor) -> Result<()
 
 /// Leaves the host ports of pods that were taken over to weft's own rules.
 pub fn end_host_ports() -> Result<(), DataplaneError> {
-    aside(|| {
-        rules::end_host_ports(&mut Mover::open()?.nft);
-        Ok(())
-    })?
+    rules::end_host_ports(&mut netfilter()?);
+    Ok(())
 }
 
 /// Wires pods as they were before.
@@ -117,6 +115,10 @@ fn addresses<'a>(pods: impl IntoIterator<Item = &'a Alias>) -> Vec<IpNet> {
     pods.into_iter().flat_map(|pod| &pod.addresses).map(|ip| host_net(*ip)).collect()
 }
 
+fn netfilter() -> Result<Requests, DataplaneError> {
+    Requests::open(NETLINK_NETFILTER).map_err(|e| failed("open a netfilter socket", &e.into()))
+}
+
 fn links(kernel: &mut Kernel) -> Result<BTreeMap<String, Link>, DataplaneError> {
     all_links(&mut kernel.raw).map_err(|e| failed("read links", &e))
 }
@@ -134,8 +136,7 @@ struct Mover {
 impl Mover {
     fn open() -> Result<Self, DataplaneError> {
         let mut kernel = open()?;
-        let nft = Requests::open(NETLINK_NETFILTER)
-            .map_err(|e| failed("open a netfilter socket", &e.into()))?;
+        let nft = netfilter()?;
         let links = links(&mut kernel)?;
         let indexes = links.iter().map(|(name, link)| (name.clone(), link.index)).collect();
         Ok(Self { links, indexes, kernel, nft })
