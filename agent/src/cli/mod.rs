@@ -18,6 +18,7 @@ use serde_json::json;
 use tracing_subscriber::fmt;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
+use weft_host::collections::CollectTree;
 use weft_proto::settings::Takeover;
 
 pub use args::Output;
@@ -143,7 +144,7 @@ fn ask(command: Cmd, client: &Client) -> ExitCode {
             finish(recover::recover(client, yes, force, output.output))
         }
         Cmd::Takeover { nodes, check, undo, finish: ends, output, .. } => {
-            let (nodes, output) = (nodes.into_iter().collect(), output.output);
+            let (nodes, output) = (nodes.into_iter().collect_tree(), output.output);
             let wish = match (undo, ends) {
                 (true, _) => Takeover::Undo,
                 (_, true) => Takeover::Finish,

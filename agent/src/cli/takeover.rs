@@ -9,6 +9,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
+use weft_host::collections::CollectTree;
 use weft_proto::api::{NodeTakeover, Reason, Stage, TakeoverRequest};
 use weft_proto::settings::Takeover;
 
@@ -104,7 +105,7 @@ pub(super) fn go(
 }
 
 fn refuse_unknown(nodes: &[NodeTakeover], names: &Names) -> anyhow::Result<()> {
-    let known: Names = nodes.iter().map(|node| node.name.clone()).collect();
+    let known: Names = nodes.iter().map(|node| node.name.clone()).collect_tree();
     let unknown: Vec<&str> = names.difference(&known).map(String::as_str).collect();
     anyhow::ensure!(
         unknown.is_empty(),

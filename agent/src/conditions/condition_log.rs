@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use weft_host::collections::CollectTree;
 use weft_proto::api::reason::Property;
 use weft_proto::api::{Condition, Health, Reason};
 
@@ -28,7 +29,7 @@ pub(crate) async fn run(app: Arc<App>) {
         app.health.findings.keep();
         {
             let own = lock(&app.health.conditions);
-            let own: BTreeSet<&Reason> = own.values().map(|c| &c.reason).collect();
+            let own: BTreeSet<&Reason> = own.values().map(|c| &c.reason).collect_tree();
             let logged =
                 |reason: &Reason| reason.has(Property::LoggedWhenFound) || own.contains(reason);
             found.retain(|c| c.health != Health::Ok && !logged(&c.reason));
@@ -57,7 +58,7 @@ impl Log {
         for condition in found {
             first.entry(condition.reason.clone()).or_insert(condition);
         }
-        let held = std::mem::replace(&mut self.held, first.keys().cloned().collect());
+        let held = std::mem::replace(&mut self.held, first.keys().cloned().collect_tree());
         let over = held.into_iter().filter(|reason| !first.contains_key(reason));
         let mut news: Vec<_> = over
             .filter(|reason| self.said.over(reason.as_str()))

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use weft_host::collections::CollectTree;
 use weft_ipam::ledger::Ledger;
 use weft_proto::api::LeaseInfo;
 use weft_proto::id::NodeId;
@@ -59,7 +60,7 @@ pub fn intent<'a>(
     leases: impl Iterator<Item = &'a LeaseInfo>,
     settling: bool,
 ) -> Intent {
-    let pods = leases.filter_map(|lease| Some((lease.key.clone(), pod(lease)?))).collect();
+    let pods = leases.filter_map(|lease| Some((lease.key.clone(), pod(lease)?))).collect_tree();
     let blocks = ledger.blocks_of(me).map(|block| block.prefix).collect();
     Intent { ranges: ledger.ranges().to_vec(), own, blocks, peers: peers.into(), pods, settling }
 }

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use weft_host::machine;
+use weft_host::machine::spawn_in;
 use weft_proto::api::{Condition, Health, Reason};
 
 use super::App;
@@ -40,7 +41,7 @@ const ROOM: usize = 512 * 1024;
 pub(crate) async fn needed(app: &Arc<App>) {
     // Not here: the caller has a thread of its own, which each look would wake.
     let (mut looks, here) = (JoinSet::new(), Arc::clone(app));
-    looks.spawn(async move {
+    spawn_in(&mut looks, async move {
         tokio::select! {
             () = store_failed(&here) => {}
             () = known_again(&here) => {}

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use weft_host::collections::CollectTree;
 use weft_proto::api::{Condition, Reason};
 use weft_proto::id::NodeId;
 
@@ -139,7 +140,7 @@ impl App {
         let ledger = self.consensus.ledger();
         let member =
             |name: &str, node| Member { name: name.to_owned(), alive: view.is_alive(node) };
-        ledger.members().map(|(node, m)| (node, member(&m.name, node))).collect()
+        ledger.members().map(|(node, m)| (node, member(&m.name, node))).collect_tree()
     }
 }
 

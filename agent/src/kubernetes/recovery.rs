@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 use weft_proto::ledger::Op;
 
@@ -142,7 +143,7 @@ async fn keep(app: &App, wired: &Wired, state: &mut State) -> Result<(), KubeErr
 /// The voters, if each of them has a Node, or had one.
 fn voters(app: &App, wired: &Wired) -> BTreeSet<NodeId> {
     let Some(fellows) = app.consensus.fellow_voters() else { return BTreeSet::new() };
-    let voters: BTreeSet<NodeId> = fellows.into_iter().chain([app.me]).collect();
+    let voters: BTreeSet<NodeId> = fellows.into_iter().chain([app.me]).collect_tree();
     let departed = wired.departed();
     if voters.is_subset(departed.had_node()) { voters } else { BTreeSet::new() }
 }
@@ -256,7 +257,7 @@ async fn is_lost(
         .iter()
         .filter(|(_, member)| !member.alive)
         .map(|(n, member)| (*n, member))
-        .collect();
+        .collect_tree();
     // A few questions, before thousands of Nodes are listed.
     let voters = silent.iter().filter(|(node, _)| votes.voters.contains(node));
     for (_, voter) in voters {
@@ -272,7 +273,7 @@ async fn is_lost(
         own: wired.kube.node_name(),
         enough,
         members: &members,
-        living: &living.map(|(_, member)| member.record.name.as_str()).collect(),
+        living: &living.map(|(_, member)| member.record.name.as_str()).collect_tree(),
         nodes: &nodes,
     };
     match look(votes, seen) {

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
+use weft_host::collections::CollectTree;
 use weft_proto::api::{Condition, Reason};
 use weft_proto::id::{ClusterId, NodeId};
 use weft_proto::wire::v1::{Failure, NodeRecord};
@@ -75,7 +76,12 @@ pub(crate) async fn run(app: Arc<App>) {
     let unmounted = mountinfo(&app.config).and_then(|info| judge::unmounted(&app.config, &info));
     app.condition(Reason::HostPathMissing, unmounted);
     let mut state = State {
-        targets: app.mesh.targets().into_iter().filter(|t| !app.config.peers.contains(t)).collect(),
+        targets: app
+            .mesh
+            .targets()
+            .into_iter()
+            .filter(|t| !app.config.peers.contains(t))
+            .collect_tree(),
         keys: wired.store.get().keys.clone(),
         ..State::default()
     };
@@ -397,8 +403,8 @@ async fn follow(
     // Votes move only once it is written whose: who gets them has to know.
     app.consensus.set_leaving(seen.record.leaving.clone());
     let own: BTreeSet<String> =
-        app.overlay.underlay.iter().map(|ip| contact(*ip, app.config.mesh_port)).collect();
-    let mut wanted: BTreeSet<String> = seen.record.contacts.iter().cloned().collect();
+        app.overlay.underlay.iter().map(|ip| contact(*ip, app.config.mesh_port)).collect_tree();
+    let mut wanted: BTreeSet<String> = seen.record.contacts.iter().cloned().collect_tree();
     wanted.retain(|target| !own.contains(target));
     // While alone, earlier ones are worth a try too.
     if app.alone() {
@@ -436,7 +442,7 @@ async fn twin(
 /// Makes these the targets of this task; an operator's own stay.
 fn call(app: &App, state: &mut State, wanted: &BTreeSet<String>) {
     let port = app.config.mesh_port;
-    let wanted = wanted.iter().map(|contact| contacts::target(contact, port)).collect();
+    let wanted = wanted.iter().map(|contact| contacts::target(contact, port)).collect_tree();
     let (drop, add) = contacts::change(&state.targets, &wanted);
     if drop.is_empty() && add.is_empty() {
         return;
@@ -473,7 +479,7 @@ async fn look_for_peers(
     state.lists += 1;
     let (found, _) = wired.kube.ask_nodes().await?;
     tracing::info!(found = found.len(), "alone: looked for peers among the Nodes");
-    let wanted: BTreeSet<String> = found.into_iter().collect();
+    let wanted: BTreeSet<String> = found.into_iter().collect_tree();
     if !wanted.is_empty() {
         call(app, state, &wanted);
     }

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 
 use super::Wired;
@@ -38,7 +39,8 @@ impl Told {
     /// How long each member will be there; of whom nothing is known stays. `lasting` are those of
     /// the control plane.
     fn stays(&self, lasting: &BTreeSet<NodeId>, now: Instant) -> BTreeMap<NodeId, Stay> {
-        let mut stays: BTreeMap<_, _> = lasting.iter().map(|node| (*node, Stay::Lasts)).collect();
+        let mut stays: BTreeMap<_, _> =
+            lasting.iter().map(|node| (*node, Stay::Lasts)).collect_tree();
         for (node, (fate, doubted)) in &self.0 {
             let doubted = doubted.is_some_and(|at| now.saturating_duration_since(at) < DOUBT);
             match fate {
@@ -77,7 +79,7 @@ pub(crate) async fn watch(app: &Arc<App>, wired: &Wired, nodes: &Mutex<Nodes>) {
             let due: Vec<(NodeId, String)> = due.map(|(node, name)| (node, name.clone())).collect();
             nodes.changed.clear();
             let lasting = nodes.lasting.iter().filter_map(|name| ledger.node_by_name(name));
-            (due, lasting.collect())
+            (due, lasting.collect_tree())
         };
         let looked = join_all(due.into_iter().map(|(node, name)| async move {
             let fate = wired.kube.node_fate(&name).await;

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
+use weft_host::collections::CollectTree;
+use weft_host::machine::spawn_in;
 use weft_ipam::Ledger;
 use weft_proto::frame::{Frame, Message};
 use weft_proto::id::NodeId;
@@ -67,7 +69,7 @@ pub(crate) struct Heard {
 pub(crate) fn others(here: &dyn Asked) -> BTreeMap<NodeId, String> {
     let ledger = here.ledger();
     let mut others: BTreeMap<NodeId, String> =
-        ledger.members().map(|(node, member)| (node, member.name.clone())).collect();
+        ledger.members().map(|(node, member)| (node, member.name.clone())).collect_tree();
     let Some(mesh) = here.mesh() else { return others };
     let view = mesh.view();
     // They may need help most.
@@ -98,7 +100,7 @@ pub(crate) async fn ask<M: Message>(
             heard.extend(asked.join_next().await.and_then(Result::ok));
         }
         let (mesh, question) = (mesh.clone(), Frame::new(question));
-        asked.spawn(async move {
+        spawn_in(&mut asked, async move {
             let answer = match question {
                 Ok(question) => mesh.call(node, question, patience).await,
                 Err(error) => Err(CallError::Frame(error)),

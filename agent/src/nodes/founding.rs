@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use weft_cluster::consensus::Founding;
 use weft_config::Init;
+use weft_host::collections::CollectTree;
 
 /// One spelling per address: `10.0.0.1`, `[fd00::1]:7000`; the default port is left out.
 /// Names stay names.
@@ -54,8 +55,9 @@ pub(crate) fn founding(
     node_name: &str,
     port: u16,
 ) -> Founding {
-    let spell =
-        |list: &[String]| -> BTreeSet<String> { list.iter().map(|p| canonical(p, port)).collect() };
+    let spell = |list: &[String]| -> BTreeSet<String> {
+        list.iter().map(|p| canonical(p, port)).collect_tree()
+    };
     let own = own.map(|ip| ip.to_canonical().to_string());
     let all: Vec<String> = all.iter().map(|ip| ip.to_canonical().to_string()).collect();
     let name = node_name.to_ascii_lowercase();

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
+use weft_host::collections::CollectTree;
 use weft_host::machine;
 use weft_ipam::ledger::Ledger;
 use weft_proto::api::MemberStatus;
@@ -124,7 +125,7 @@ impl Book {
             let own = known.overlay.iter().filter(|address| owns(*node, **address));
             own.map(|address| (*address, known.underlay.clone()))
         });
-        each.collect()
+        each.collect_tree()
     }
 }
 

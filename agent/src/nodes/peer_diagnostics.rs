@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use weft_host::collections::CollectTree;
 use weft_proto::Family;
 use weft_proto::api::{Condition, Health, MemberStatus, Reason};
 use weft_proto::id::NodeId;
@@ -56,7 +57,7 @@ pub(crate) fn readdressed(silent: &[&MemberStatus], members: &[MemberStatus]) ->
     let living = members.iter().filter(|member| member.is_alive());
     let living: BTreeMap<IpAddr, &str> = living
         .flat_map(|member| member.underlay.iter().map(move |ip| (*ip, member.name.as_str())))
-        .collect();
+        .collect_tree();
     silent.iter().find_map(|gone| {
         let (address, now) = gone.underlay.iter().find_map(|ip| Some((ip, living.get(ip)?)))?;
         Some(format!(

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use rand::seq::SliceRandom;
+use weft_host::collections::CollectTree;
 use weft_ipam::ledger::Ledger;
 use weft_proto::id::NodeId;
 
@@ -38,13 +39,13 @@ fn lives(member: &Member) -> bool {
 
 /// Those of the addresses that living nodes have, this one included.
 fn taken(view: &MeshView, addresses: impl Iterator<Item = IpAddr>) -> BTreeSet<IpAddr> {
-    let addresses: BTreeSet<IpAddr> = addresses.collect();
+    let addresses: BTreeSet<IpAddr> = addresses.collect_tree();
     if addresses.is_empty() {
         return addresses;
     }
     let living = view.members.values().filter(|member| lives(member));
     let theirs = living.flat_map(|member| member.record.underlay.iter().copied());
-    theirs.filter(|address| addresses.contains(address)).collect()
+    theirs.filter(|address| addresses.contains(address)).collect_tree()
 }
 
 /// The book of addresses.

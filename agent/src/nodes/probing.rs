@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::MissedTickBehavior;
+use weft_host::collections::CollectTree;
 use weft_proto::api::{Condition, Health, MemberStatus, OverlayStatus, Reason};
 use weft_proto::id::NodeId;
 use weft_proto::names::PROBE_PORT;
@@ -69,7 +70,7 @@ fn peers(view: &MeshView, me: NodeId, own: &[IpAddr], mtu: u32) -> BTreeMap<Node
             let life = m.record.incarnation;
             Some((*node, Peer { address, mtu: mtu.min(theirs), life, sure }))
         })
-        .collect()
+        .collect_tree()
 }
 
 /// The one of a node's addresses whose echo can be asked from one of our own.
@@ -333,7 +334,7 @@ impl App {
     pub(crate) fn lost_peers(&self, view: &MeshView) -> BTreeMap<NodeId, Duration> {
         let faults = self.faults().into_iter();
         let lost = faults.filter(|(node, fault, _)| *fault == Fault::All && view.is_alive(*node));
-        lost.map(|(node, _, age)| (node, age)).collect()
+        lost.map(|(node, _, age)| (node, age)).collect_tree()
     }
 
     /// Packets to these peers go another way now, or seem to be lost.
@@ -357,7 +358,7 @@ impl App {
     /// Logs changes of the set of broken paths.
     fn tell_of_paths(&self, told: &mut BTreeMap<NodeId, Fault>) {
         let now: BTreeMap<NodeId, Fault> =
-            self.faults().into_iter().map(|(node, fault, _)| (node, fault)).collect();
+            self.faults().into_iter().map(|(node, fault, _)| (node, fault)).collect_tree();
         if *told == now {
             return;
         }
@@ -393,7 +394,7 @@ impl App {
         let own = self.config.vxlan_port;
         let other = |(node, port): &(&NodeId, &u16)| **port != own && view.is_alive(**node);
         let differing = probing.ports.iter().filter(other);
-        (differing.map(|(node, port)| (*node, *port)).collect(), well)
+        (differing.map(|(node, port)| (*node, *port)).collect_tree(), well)
     }
 
     /// The largest packets that get through to nodes that miss those of the overlay's MTU.

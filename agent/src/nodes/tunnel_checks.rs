@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use rand::seq::SliceRandom;
 use tokio::task::JoinSet;
+use weft_host::machine::spawn_in;
 use weft_proto::frame::Frame;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::Echo;
@@ -42,7 +43,7 @@ pub(crate) async fn run(app: Arc<App>) {
         due.shuffle(&mut rand::rng());
         for node in due {
             if busy.len() < AT_ONCE && busy.insert(node) {
-                errands.spawn(settle(Arc::clone(&app), node));
+                spawn_in(&mut errands, settle(Arc::clone(&app), node));
             }
         }
     }

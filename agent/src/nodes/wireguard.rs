@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use weft_host::collections::CollectTree;
 use weft_proto::api::{Condition, EncryptionStatus, MemberStatus, Reason};
 use weft_proto::id::NodeId;
 use weft_proto::names::{OVERHEAD4, OVERHEAD6, PROBE_PORT, VXLAN, WIREGUARD};
@@ -147,7 +148,7 @@ impl Known {
             Some((*node, Peer { underlay: peer.underlay, key, port, fallback }))
         };
         Wanted {
-            peers: self.peers.iter().filter_map(peer).collect(),
+            peers: self.peers.iter().filter_map(peer).collect_tree(),
             own: own.to_vec(),
             mtu: self.mtu.saturating_add(overhead),
             settling: self.early && (self.lacking || unheard),

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use rand::seq::SliceRandom;
 use tokio::task::JoinSet;
+use weft_host::machine::spawn_in;
 use weft_proto::frame::{Frame, FrameError, Message};
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{Failure, HolderAsk, HolderPod, HolderReply};
@@ -49,7 +50,7 @@ pub(crate) async fn ask(app: Arc<App>) {
                 && questions.ask(address, app.mesh.is_connected(node), Instant::now())
             {
                 let (mesh, name) = (app.mesh.clone(), member.name.clone());
-                answers.spawn(question(mesh, node, name, address));
+                spawn_in(&mut answers, question(mesh, node, name, address));
             }
         }
         tokio::select! {

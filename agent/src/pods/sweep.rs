@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
+use weft_host::collections::CollectTree;
 use weft_ipam::ledger::Ledger;
 use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::attachment::AttachmentKey;
@@ -172,7 +173,7 @@ fn run_dir_removed(config: &Config) -> Condition {
 /// Attachments that have an interface.
 pub(crate) async fn wired(app: &App) -> Result<BTreeSet<AttachmentKey>, DataplaneError> {
     let pods = app.dataplane.wired().await?;
-    Ok(pods.into_iter().map(|pod| pod.alias.key).collect())
+    Ok(pods.into_iter().map(|pod| pod.alias.key).collect_tree())
 }
 
 /// Whose DEL a note tells of. What is none goes; what cannot be read, for want of memory or file

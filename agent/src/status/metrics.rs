@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
+use weft_host::collections::CollectTree;
 use weft_proto::api::{ConnectionStatus, FamilyStatus, Health, MemberStatus, Status};
 
 use super::text::families;
@@ -197,7 +198,7 @@ fn node(page: &mut Page, status: &Status) {
     page.gauge("weft_uptime_seconds", "Time since the agent started.", node.uptime_s as f64);
     page.head("weft_condition", "gauge", "Conditions that hold now, by reason; always 1.");
     let named = status.conditions.iter().map(|c| (c.reason.as_str(), c.health));
-    for (reason, health) in named.collect::<BTreeSet<_>>() {
+    for (reason, health) in named.collect_tree::<BTreeSet<_>>() {
         let health = match health {
             Health::Ok => "ok",
             Health::Degraded => "degraded",

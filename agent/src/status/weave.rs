@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
+use weft_host::collections::CollectTree;
 use weft_proto::api::{ConnectionStatus, Status};
 
 use super::text::{list, millis, peer};
@@ -27,7 +28,7 @@ pub(super) struct Encrypted<'a>(Option<BTreeSet<&'a str>>);
 impl<'a> Encrypted<'a> {
     pub(super) fn of(status: &'a Status) -> Self {
         let members = status.mesh.members.iter().filter(|m| m.encrypted == Some(true));
-        Self(status.encryption.as_ref().map(|_| members.map(|m| m.id.as_str()).collect()))
+        Self(status.encryption.as_ref().map(|_| members.map(|m| m.id.as_str()).collect_tree()))
     }
 
     /// Pods' packets to the node of this connection are encrypted; `None` with encryption off.

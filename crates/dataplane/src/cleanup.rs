@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use ipnet::IpNet;
 use netlink_sys::protocols::NETLINK_NETFILTER;
+use weft_host::collections::CollectTree;
 use weft_proto::attachment::Alias;
 use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN, is_host_ifname};
 
@@ -111,7 +112,7 @@ fn remove_objects(but_pods: bool) -> Result<Vec<DataplaneError>, DataplaneError>
         errors.push(failed("delete the pods' host ends", &e));
     }
     let mut indexes: Indexes =
-        observed.links.iter().map(|(name, link)| (name.clone(), link.index)).collect();
+        observed.links.iter().map(|(name, link)| (name.clone(), link.index)).collect_tree();
     let failures = apply(&mut kernel, &mut indexes, &removals(&observed), |_, _| {});
     errors.extend(policy_routing::remove(&mut kernel.raw).err());
     errors.extend(failures.into_iter().map(|e| failed(&e.op.to_string(), &e.why)));

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use weft_host::collections::CollectTree;
 use weft_proto::Family;
 use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::id::NodeId;
@@ -111,7 +112,7 @@ pub fn desired(intent: &Intent, facts: &NodeFacts) -> Desired {
     }
     let bridge = spec(Kind::Bridge, bridge_mac(&facts.name), facts.mtu);
     let mut out = Desired {
-        links: tunnels.iter().map(|name| ((*name).to_owned(), vxlan.clone())).collect(),
+        links: tunnels.iter().map(|name| ((*name).to_owned(), vxlan.clone())).collect_tree(),
         addrs: own_addresses(intent, &tunnels),
         ranges: intent.ranges.clone(),
         sysctls: sysctls(intent, facts, &tunnels),
@@ -132,7 +133,7 @@ pub fn desired(intent: &Intent, facts: &NodeFacts) -> Desired {
 
 /// The pods.
 pub fn desired_pods(intent: &Intent) -> DesiredPods {
-    intent.pods.values().map(desired_pod).collect()
+    intent.pods.values().map(desired_pod).collect_tree()
 }
 
 /// One pod: its host interface, and what belongs to it.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use weft_host::collections::CollectTree;
 use weft_proto::Family;
 use weft_proto::names::{
     BRIDGE, ENCRYPTION_OVERHEAD4, ENCRYPTION_OVERHEAD6, OVERHEAD4, OVERHEAD6, WIREGUARD,
@@ -51,7 +52,7 @@ pub(crate) fn own_addresses(observed: &Observed, overlay: &[IpAddr]) -> Option<V
     let host = own(&observed.host).filter(|(_, _, global)| *global);
     let single = host.map(|(_, net, _)| net.addr()).chain(overlay.iter().copied());
     let all: BTreeSet<_> =
-        single.map(IpNet::from).chain(observed.host.local.iter().copied()).collect();
+        single.map(IpNet::from).chain(observed.host.local.iter().copied()).collect_tree();
     Some(all.into_iter().collect())
 }
 
@@ -82,7 +83,7 @@ pub(crate) fn addresses(host: &HostFacts) -> impl Iterator<Item = IpAddr> {
 pub(crate) fn lasting(host: &HostFacts) -> Vec<IpAddr> {
     let stays = |net: &IpNet| !host.deprecated.contains(&net.addr());
     let others = own(host).filter(|(_, net, global)| *global && stays(net));
-    let others: BTreeSet<_> = others.map(|(dev, net, _)| (dev, Family::of_net(net))).collect();
+    let others: BTreeSet<_> = others.map(|(dev, net, _)| (dev, Family::of_net(net))).collect_tree();
     own(host)
         .filter(|(dev, net, _)| stays(net) || !others.contains(&(dev, Family::of_net(net))))
         .map(|(_, net, _)| net.addr())
@@ -128,7 +129,7 @@ pub(crate) fn routers<'a>(
     let defaults = defaults.map(|(_, _, dev, _)| &**dev);
     let lent = host.lent.iter().map(String::as_str);
     let all = underlay.into_iter().chain(defaults).chain(lent).filter(|dev| *dev != "lo");
-    all.chain(["default"]).collect::<BTreeSet<_>>().into_iter()
+    all.chain(["default"]).collect_tree::<BTreeSet<_>>().into_iter()
 }
 
 /// The setting that says whether IPv4 is forwarded at all. Whoever changes it sets that of every
@@ -179,7 +180,7 @@ pub(crate) fn carriers<'a>(observed: &'a Observed, device: &'a str) -> Vec<&'a s
 /// The node's addresses from which nothing gets to other nodes, and why.
 pub(crate) fn cut_off(observed: &Observed) -> BTreeMap<IpAddr, String> {
     let told = |(dev, net, _): &(String, IpNet, bool)| Some((net.addr(), ailing(observed, dev)?));
-    own(&observed.host).filter_map(told).collect()
+    own(&observed.host).filter_map(told).collect_tree()
 }
 
 /// What ails the devices by which packets leave from an address of this one, if none can send.

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use weft_host::collections::CollectTree;
 use weft_proto::Family;
 use weft_proto::api::Reason;
 use weft_proto::id::NodeId;
@@ -184,8 +185,8 @@ fn replace<K: Ord + Clone, V: Eq + Clone>(
 /// What was last seen of all that these want, or wanted.
 fn seen(all: &Observed, before: &Desired, after: &Desired) -> Observed {
     let link = |name: &str| all.links.get(name).map(|link| (name.to_owned(), link.clone()));
-    let ids: BTreeSet<_> = before.nexthops.keys().chain(after.nexthops.keys()).collect();
-    let routes: BTreeSet<_> = before.routes.keys().chain(after.routes.keys()).collect();
+    let ids: BTreeSet<_> = before.nexthops.keys().chain(after.nexthops.keys()).collect_tree();
+    let routes: BTreeSet<_> = before.routes.keys().chain(after.routes.keys()).collect_tree();
     let gateways = before.neighs.keys().chain(after.neighs.keys());
     let neigh = |(dev, ip): &(&str, IpAddr)| {
         let key = ((*dev).to_owned(), *ip);
@@ -197,23 +198,23 @@ fn seen(all: &Observed, before: &Desired, after: &Desired) -> Observed {
         all.forwarding.get(&key).map(|end| (key, *end))
     };
     Observed {
-        links: [BRIDGE].into_iter().chain(TUNNELS).filter_map(link).collect(),
-        neighs: gateways.filter_map(neigh).collect(),
-        forwarding: macs.filter_map(end).collect(),
+        links: [BRIDGE].into_iter().chain(TUNNELS).filter_map(link).collect_tree(),
+        neighs: gateways.filter_map(neigh).collect_tree(),
+        forwarding: macs.filter_map(end).collect_tree(),
         foreign_nexthops: ids
             .iter()
             .copied()
             .filter(|id| all.foreign_nexthops.contains(id))
             .copied()
-            .collect(),
+            .collect_tree(),
         nexthops: ids
             .into_iter()
             .filter_map(|id| Some((*id, all.nexthops.get(id)?.clone())))
-            .collect(),
+            .collect_tree(),
         routes: routes
             .into_iter()
             .filter_map(|key| Some((*key, all.routes.get(key)?.clone())))
-            .collect(),
+            .collect_tree(),
         ..Observed::default()
     }
 }

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use weft_host::collections::CollectTree;
 use weft_host::merge_join::merge_join;
 use weft_proto::Family;
 use weft_proto::api::{Condition, Health, Reason};
@@ -168,7 +169,8 @@ fn links(
 fn undo_dhcp(now: &mut Cow<'_, Observed>, ops: &mut Vec<Op>) {
     let defaults = now.host.dhcp_defaults.iter().cloned().map(Op::DelDefault);
     let ipv4 = now.dhcp_addrs.iter().filter(|(_, net)| net.addr().is_ipv4());
-    let last: BTreeSet<_> = ipv4.map(|(dev, _)| dev).filter(|dev| is_host_ifname(dev)).collect();
+    let last: BTreeSet<_> =
+        ipv4.map(|(dev, _)| dev).filter(|dev| is_host_ifname(dev)).collect_tree();
     let held = last.into_iter().filter(|dev| !now.held.contains(*dev));
     let held = held.map(|dev| Op::Hold(dev.clone()));
     let addresses = now.dhcp_addrs.iter().map(|(dev, net)| Op::DelAddr(dev.clone(), *net));
@@ -207,7 +209,7 @@ fn pod_host_nets(pods: &DesiredPods, now: &Observed) -> BTreeSet<IpNet> {
     pods.iter()
         .filter(|(name, _)| now.links.contains_key(*name))
         .flat_map(|(_, pod)| pod.addresses.iter().copied().map(host_net))
-        .collect()
+        .collect_tree()
 }
 
 /// Blocks that this node has no more. They may be of a node whose address is not known yet: its pods

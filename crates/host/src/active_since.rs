@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use crate::collections::CollectTree;
+
 /// Those of whom something is true, and since when.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ActiveSince<K>(BTreeMap<K, Instant>);
@@ -18,7 +20,7 @@ impl<K: Copy + Ord> ActiveSince<K> {
     pub fn note(&mut self, all: impl IntoIterator<Item = K>, now: Instant) {
         let before = std::mem::take(&mut self.0);
         let since = |key: K| (key, before.get(&key).copied().unwrap_or(now));
-        self.0 = all.into_iter().map(since).collect();
+        self.0 = all.into_iter().map(since).collect_tree();
     }
 
     /// It is true of nobody.

@@ -5,6 +5,7 @@
 
 pub mod active_since;
 pub mod aligned_timer;
+pub mod collections;
 pub mod disk;
 pub mod files;
 pub mod fs;

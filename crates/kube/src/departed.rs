@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 
 /// How long a Node must be gone.
@@ -112,7 +113,7 @@ impl Departed {
     pub fn leaving(&self, now: Instant) -> Option<BTreeSet<NodeId>> {
         let long = |since: Instant| now.saturating_duration_since(since) >= LEAVING;
         let absent = self.absent.iter().filter(|(_, since)| long(**since));
-        self.sound.is_some_and(long).then(|| absent.map(|(node, _)| *node).collect())
+        self.sound.is_some_and(long).then(|| absent.map(|(node, _)| *node).collect_tree())
     }
 
     /// Members, and former ones, that had a Node.

@@ -16,6 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use weft_host::collections::CollectTree;
 use weft_proto::id::{ClusterId, NodeId};
 
 use super::recovery::Votes;
@@ -128,7 +129,10 @@ impl Record {
             founded: text("founded") == "true",
             cluster: text("cluster").parse().ok(),
             contacts: super::contacts::parse(text("contacts")),
-            leaving: text("leaving").split_whitespace().filter_map(|id| id.parse().ok()).collect(),
+            leaving: text("leaving")
+                .split_whitespace()
+                .filter_map(|id| id.parse().ok())
+                .collect_tree(),
             votes: Votes::read(data),
             created_by: text("created-by").to_owned(),
             turn: text("turn").parse().unwrap_or(0),

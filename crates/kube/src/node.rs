@@ -9,6 +9,7 @@ use kube::api::{Api, GetParams, Patch, PatchParams};
 use kube::core::ObjectMeta;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use weft_host::collections::CollectTree;
 use weft_proto::id::ClusterId;
 
 use super::{ApiPermission, Kube, KubeError};
@@ -169,7 +170,7 @@ impl Node {
         let have = self.metadata.annotations.as_ref();
         let has = |key: &str| have.and_then(|have| have.get(key));
         let news: BTreeMap<_, _> =
-            notes.iter().filter(|(key, value)| has(key) != Some(*value)).collect();
+            notes.iter().filter(|(key, value)| has(key) != Some(*value)).collect_tree();
         let mut patch = json!({});
         if !news.is_empty() {
             patch["metadata"] = json!({ "annotations": news });

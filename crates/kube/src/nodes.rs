@@ -11,6 +11,7 @@ use kube::api::{Api, GetParams, ListParams};
 use kube::core::{ObjectMeta, Request};
 use serde::Deserialize;
 use tokio::sync::mpsc;
+use weft_host::collections::CollectTree;
 use weft_proto::id::ClusterId;
 
 use super::departed::Nodes;
@@ -226,7 +227,7 @@ impl Kube {
             let joined = node.annotations.as_ref().and_then(says) == Some(cluster);
             Some((node.name?, joined))
         };
-        Ok(self.list_nodes(joined).await?.into_iter().collect())
+        Ok(self.list_nodes(joined).await?.into_iter().collect_tree())
     }
 
     /// The names of all Nodes, by the latest word.

@@ -26,6 +26,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
+use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 
 use super::departed::Member;
@@ -147,10 +148,10 @@ pub fn look(votes: &Votes, seen: Seen<'_>) -> Outlook {
         return Outlook::Enough;
     }
     // Others may have joined, and even vote, since this node was last told.
-    let known: BTreeSet<&str> = members.values().map(|member| member.name.as_str()).collect();
+    let known: BTreeSet<&str> = members.values().map(|member| member.name.as_str()).collect_tree();
     let here = nodes.iter().filter(|(name, joined)| **joined || known.contains(name.as_str()));
     let silent = here.filter(|(name, _)| !living.contains(name.as_str()) && *name != own);
-    let silent: BTreeSet<String> = silent.map(|(name, _)| name.clone()).collect();
+    let silent: BTreeSet<String> = silent.map(|(name, _)| name.clone()).collect_tree();
     if silent.is_empty() { Outlook::Lost } else { Outlook::Silent(silent) }
 }
 

@@ -9,6 +9,7 @@ use ipnet::IpNet;
 use quinn::VarInt;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use weft_host::collections::CollectTree;
 use weft_proto::api::{ConnectionStatus, MemberStatus, MeshStatus};
 use weft_proto::frame::Frame;
 use weft_proto::id::{ClusterId, NodeId};
@@ -123,7 +124,7 @@ impl MeshHandle {
     /// Who has let this node in for sure, or refused it as a copy of another machine.
     pub fn peers_with_verdict(&self) -> BTreeSet<NodeId> {
         let vouching = self.state.vouching().into_iter().map(|(node, _)| node);
-        vouching.chain(lock(&self.state.duplicates.told).said()).collect()
+        vouching.chain(lock(&self.state.duplicates.told).said()).collect_tree()
     }
 
     /// Other cluster keys: the first signs, all verify. Connections of one that is not among
@@ -213,7 +214,7 @@ impl MeshHandle {
             counters: lock(&self.state.journal.counters)
                 .iter()
                 .map(|(name, n)| ((*name).to_owned(), *n))
-                .collect(),
+                .collect_tree(),
         }
     }
 

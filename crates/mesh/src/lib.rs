@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
+use weft_host::machine::spawn;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{LedgerHead, NodeRecord};
 
@@ -209,13 +210,13 @@ impl Mesh {
         });
         state.refresh_view();
         let tasks = vec![
-            tokio::spawn(handshake::accept_loop(Arc::clone(&state))),
-            tokio::spawn(task::run(Arc::clone(&state), swim_inputs)),
-            tokio::spawn(sync::rumor_loop(Arc::clone(&state))),
-            tokio::spawn(sync::anti_entropy_loop(Arc::clone(&state))),
-            tokio::spawn(dialer::targets_loop(Arc::clone(&state))),
-            tokio::spawn(dialer::maintain_loop(Arc::clone(&state))),
-            tokio::spawn(state::view_loop(Arc::clone(&state))),
+            spawn(handshake::accept_loop(Arc::clone(&state))),
+            spawn(task::run(Arc::clone(&state), swim_inputs)),
+            spawn(sync::rumor_loop(Arc::clone(&state))),
+            spawn(sync::anti_entropy_loop(Arc::clone(&state))),
+            spawn(dialer::targets_loop(Arc::clone(&state))),
+            spawn(dialer::maintain_loop(Arc::clone(&state))),
+            spawn(state::view_loop(Arc::clone(&state))),
         ];
         tracing::info!(node = %me, name = %state.own.name, address = %local, "mesh started");
         Ok(MeshHandle::new(state, tasks, local))

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
+use weft_host::collections::CollectTree;
 use weft_proto::id::{ClusterId, NodeId};
 use weft_proto::wire::v1::{Failure, LedgerHead};
 
@@ -315,7 +316,7 @@ impl State {
         };
         *viewed = Some((generation, pool));
         let connected: BTreeSet<NodeId> =
-            lock(&self.transport.pool).all().iter().map(|c| c.node).collect();
+            lock(&self.transport.pool).all().iter().map(|c| c.node).collect_tree();
         let heard = lock(&self.membership.liveness);
         let liveness_of = |node: NodeId| {
             let here = node == self.own.me || connected.contains(&node);

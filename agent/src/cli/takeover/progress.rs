@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use weft_host::collections::CollectTree;
 use weft_host::text::{clean, first_of};
 use weft_proto::api::{NodeTakeover, Stage};
 use weft_proto::settings::Takeover;
@@ -86,7 +87,7 @@ pub(super) fn progress(before: &NodeTakeover, now: &NodeTakeover, wish: Takeover
         });
     }
     let silent: BTreeSet<&[IpAddr]> =
-        now.pods.iter().filter(|pod| !pod.answers).map(|pod| &pod.addresses[..]).collect();
+        now.pods.iter().filter(|pod| !pod.answers).map(|pod| &pod.addresses[..]).collect_tree();
     let lost: Vec<&str> = before
         .pods
         .iter()

@@ -6,6 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use rand::seq::IteratorRandom;
+use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{TunnelKey, TunnelKeyAsk, TunnelKeys};
 
@@ -92,7 +93,8 @@ impl Book {
 
     /// What is known of those that are asked about.
     pub(crate) fn answer(&self, asked: &TunnelKeyAsk) -> TunnelKeys {
-        let nodes: BTreeSet<NodeId> = asked.nodes.iter().take(TunnelKeys::MOST).copied().collect();
+        let nodes: BTreeSet<NodeId> =
+            asked.nodes.iter().take(TunnelKeys::MOST).copied().collect_tree();
         TunnelKeys { keys: nodes.iter().filter_map(|node| self.of(*node)).cloned().collect() }
     }
 

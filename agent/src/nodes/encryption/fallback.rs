@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 
 /// No pause is longer: whoever mends the firewall does not want to wait.
@@ -83,7 +84,7 @@ impl Fallback {
 
     /// To whom packets go in the clear.
     pub(crate) fn peers(&self) -> BTreeSet<NodeId> {
-        self.0.iter().filter(|(_, pause)| pause.clear).map(|(node, _)| *node).collect()
+        self.0.iter().filter(|(_, pause)| pause.clear).map(|(node, _)| *node).collect_tree()
     }
 }
 

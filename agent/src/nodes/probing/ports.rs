@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use weft_host::machine::spawn_in;
 use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::frame::{Frame, Message};
 use weft_proto::id::NodeId;
@@ -60,7 +61,7 @@ pub(crate) async fn ask(app: Arc<App>) {
         let mut answers = JoinSet::new();
         for node in due {
             asked.insert(node, Instant::now());
-            answers.spawn(question(app.mesh.clone(), node, app.config.vxlan_port));
+            spawn_in(&mut answers, question(app.mesh.clone(), node, app.config.vxlan_port));
         }
         // A question that panics ends the process.
         while let Some(Ok((node, port))) = answers.join_next().await {

@@ -10,6 +10,7 @@ use ipnet::IpNet;
 use serde::Deserialize;
 
 use super::ring::Report;
+use weft_host::collections::CollectTree;
 
 /// Where it listens, unless `WEAVE_HTTP_ADDR` says otherwise.
 pub(super) const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 6784);
@@ -37,7 +38,7 @@ pub(super) fn owned() -> Result<BTreeMap<String, Vec<IpAddr>>> {
     let all: Owned = serde_json::from_slice(&request("GET", "/ip")?)?;
     let addresses = |owner: &Owner| owner.addrs.iter().map(IpNet::addr).collect();
     let all = all.owned.unwrap_or_default().into_iter();
-    Ok(all.map(|owner| (owner.containerid.clone(), addresses(&owner))).collect())
+    Ok(all.map(|owner| (owner.containerid.clone(), addresses(&owner))).collect_tree())
 }
 
 /// Notes that a container has an address.

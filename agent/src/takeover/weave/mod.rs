@@ -14,6 +14,7 @@ use anyhow::{Result, ensure};
 use ipnet::IpNet;
 use weft_config::Config;
 use weft_dataplane::takeover::device_names;
+use weft_host::collections::CollectTree;
 use weft_host::machine;
 use weft_proto::attachment::{Alias, AttachmentKey};
 use weft_proto::ledger::list;
@@ -129,7 +130,8 @@ fn ipv4(address: IpAddr) -> Option<Ipv4Addr> {
 /// Keeps all free addresses of these blocks for weft.
 pub(super) fn reserve(gateway: IpNet, parts: &[IpNet]) -> Result<()> {
     let owned = client::owned()?;
-    let taken: BTreeSet<IpAddr> = owned.into_values().flatten().chain([gateway.addr()]).collect();
+    let taken: BTreeSet<IpAddr> =
+        owned.into_values().flatten().chain([gateway.addr()]).collect_tree();
     for address in parts.iter().flat_map(addresses).filter(|ip| !taken.contains(ip)) {
         client::claim(RESERVED, IpNet::new(address, gateway.prefix_len())?)?;
     }

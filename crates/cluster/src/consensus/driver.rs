@@ -7,6 +7,7 @@ use std::time::Duration;
 use openraft::ChangeMembers;
 use rand::Rng;
 use tokio::time::Instant;
+use weft_host::collections::CollectTree;
 use weft_proto::id::{ClusterId, NodeId, RaftId};
 use weft_proto::ledger::{Op, Outcome, Refusal};
 
@@ -155,7 +156,7 @@ impl Core {
         let view = self.net.view();
         let ledger = self.following.replica.ledger();
         let membership = metrics.membership_config.membership();
-        let voters: BTreeSet<RaftId> = membership.voter_ids().collect();
+        let voters: BTreeSet<RaftId> = membership.voter_ids().collect_tree();
         let me = running.seated.raft_id;
         let Memory { unanswered, given_up, at_rest } = memory;
         // Who gets a seat again has all the time again, and who votes has taken the log.
@@ -204,10 +205,10 @@ impl Core {
         let applied = metrics.membership_config.log_id().as_ref() <= metrics.last_applied.as_ref();
         Some(Situation {
             me,
-            joined: joined.collect(),
+            joined: joined.collect_tree(),
             seats,
             changing: membership.get_joint_config().len() > 1 || !applied,
-            given_up: given_up.iter().map(|(node, (at, _))| (*node, *at)).collect(),
+            given_up: given_up.iter().map(|(node, (at, _))| (*node, *at)).collect_tree(),
             at_rest: at_rest.map_or(Duration::ZERO, |since| since.elapsed()),
         })
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use weft_host::collections::CollectTree;
 use weft_proto::frame::{Frame, FrameError};
 use weft_proto::id::NodeId;
 use weft_proto::ledger::{Op, Outcome, Refusal, list};
@@ -199,7 +200,7 @@ impl Core {
             nodes.extend(others);
             nodes.truncate(ASKED);
         } else {
-            let neighbours: BTreeSet<NodeId> = self.net.neighbours().into_iter().collect();
+            let neighbours: BTreeSet<NodeId> = self.net.neighbours().into_iter().collect_tree();
             nodes.extend(others.into_iter().filter(|node| neighbours.contains(node)));
             nodes.truncate(ASKED_WITHOUT_SEAT);
         }

@@ -24,6 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ring::digest;
+use weft_host::collections::CollectTree;
 use weft_proto::frame::Message;
 use weft_proto::id::{FoundingId, NodeId, RaftId};
 use weft_proto::wire::v1::FoundingState;
@@ -101,7 +102,7 @@ impl Founding {
                 own: None,
             }),
             Self::Seats { members, mine: own } => {
-                let sorted: BTreeSet<&String> = members.iter().collect();
+                let sorted: BTreeSet<&String> = members.iter().collect_tree();
                 if let Some(own) = own.as_ref().filter(|own| !sorted.contains(own)) {
                     return Err(ConsensusError::Founding(format!(
                         "this node's address {own} is not in the list {}",
@@ -117,7 +118,7 @@ impl Founding {
                     .iter()
                     .take(desired(sorted.len()))
                     .map(|a| (seat_of_address(a), Seat { label: (*a).clone(), node: None }))
-                    .collect();
+                    .collect_tree();
                 let mut parts: Vec<&[u8]> = vec![b"weft founding"];
                 for member in &sorted {
                     parts.extend([member.as_bytes(), b"\n"]);
@@ -265,7 +266,7 @@ pub(crate) fn decide(plan: &Plan, round: &Round<'_>) -> Step {
         }
         // Who else was left out is asked to find that out by itself.
         let begun: BTreeSet<NodeId> =
-            answers.iter().filter(|a| a.state.initialised).map(|a| a.node).collect();
+            answers.iter().filter(|a| a.state.initialised).map(|a| a.node).collect_tree();
         heard.retain(|_, node| *node == me || begun.contains(node));
         return Step::Initialise { bind: heard.into_iter().collect() };
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
+use weft_host::collections::CollectTree;
 use weft_ipam::ledger::Ledger;
 use weft_proto::api::{ConsensusStatus, VoterStatus};
 use weft_proto::id::{ClusterId, NodeId, RaftId, RequestId};
@@ -297,7 +298,8 @@ impl Core {
                 Claim { node, seat, dead_for }
             })
             .collect();
-        let members = self.following.replica.ledger().members().map(|(node, _)| node).collect();
+        let members =
+            self.following.replica.ledger().members().map(|(node, _)| node).collect_tree();
         believed(claims, &members)
             .into_iter()
             .map(|claim| VoterStatus {
@@ -323,7 +325,7 @@ impl Core {
             let node = seat.and_then(|seat| self.voting.seats.resolve(*id, seat, &view));
             node.is_some_and(|node| self.lives(node, &view))
         };
-        let living: BTreeSet<RaftId> = membership.voter_ids().filter(lives).collect();
+        let living: BTreeSet<RaftId> = membership.voter_ids().filter(lives).collect_tree();
         are_most(&living, membership.get_joint_config())
     }
 

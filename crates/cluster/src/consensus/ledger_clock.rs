@@ -24,6 +24,7 @@
 use std::collections::BTreeMap;
 
 use tokio::time::Instant;
+use weft_host::collections::CollectTree;
 use weft_ipam::ledger::Ledger;
 use weft_proto::id::NodeId;
 
@@ -64,7 +65,7 @@ impl LedgerClock {
     /// Notes the rests of a ledger that is in force.
     pub(crate) fn see(&mut self, ledger: &Ledger, now: Instant) {
         let rests: BTreeMap<_, ()> =
-            ledger.quarantine().map(|rest| ((rest.former, rest.until_ms), ())).collect();
+            ledger.quarantine().map(|rest| ((rest.former, rest.until_ms), ())).collect_tree();
         self.known.retain(|rest, _| rests.contains_key(rest));
         for rest in rests.into_keys() {
             self.known.entry(rest).or_insert(now);

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use weft_host::collections::CollectTree;
 use weft_proto::id::{NodeId, RaftId};
 
 use super::founding::{Answer, Plan, seat_of_address, told};
@@ -52,7 +53,7 @@ pub(crate) struct Round<'a> {
 
 /// The first few of them.
 pub(super) fn list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
-    let names: BTreeSet<&str> = names.into_iter().collect();
+    let names: BTreeSet<&str> = names.into_iter().collect_tree();
     let more = names.len().saturating_sub(NAMED);
     let shown = names.into_iter().take(NAMED).collect::<Vec<_>>().join(", ");
     if more > 0 { format!("{shown} and {more} more") } else { shown }
@@ -151,8 +152,8 @@ impl Round<'_> {
 
 /// Another node derives the founding from another list.
 pub(super) fn differs(plan: &Plan, other: &Answer) -> Obstacle {
-    let ours: BTreeSet<&str> = plan.members.iter().map(String::as_str).collect();
-    let theirs: BTreeSet<&str> = other.state.members.iter().map(String::as_str).collect();
+    let ours: BTreeSet<&str> = plan.members.iter().map(String::as_str).collect_tree();
+    let theirs: BTreeSet<&str> = other.state.members.iter().map(String::as_str).collect_tree();
     let both: Vec<&str> = ours.intersection(&theirs).copied().collect();
     // A node that is not in its list is added to it. So two lists that were the same may differ by
     // the nodes that have them.

@@ -9,6 +9,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weft_host::collections::CollectTree;
 use weft_proto::id::{NodeId, RaftId};
 
 use super::error::StoreError;
@@ -50,7 +51,7 @@ pub(crate) enum SeatError {
 impl Seats {
     /// Loads the bindings.
     pub(crate) async fn load(db: Db) -> Result<Self, StoreError> {
-        let bound = db.run(Db::bindings).await?.into_iter().collect();
+        let bound = db.run(Db::bindings).await?.into_iter().collect_tree();
         let (bound, said) = (Mutex::new(bound), Mutex::default());
         Ok(Self { db, bound, said, answered: Mutex::default() })
     }

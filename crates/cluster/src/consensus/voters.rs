@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weft_host::collections::CollectTree;
 use weft_proto::id::{NodeId, RaftId};
 
 use super::types::seat_of_node;
@@ -138,7 +139,7 @@ pub(crate) fn believed(mut claims: Vec<Claim>, members: &BTreeSet<NodeId>) -> Ve
 pub(crate) fn candidates(s: &Situation, patience: Patience) -> Vec<NodeId> {
     // A node that is alive, but never came to its founding seat, may have a seat of its own.
     let sitting: BTreeSet<NodeId> =
-        s.seats.values().filter(|v| !lost(v, patience)).filter_map(|v| v.node).collect();
+        s.seats.values().filter(|v| !lost(v, patience)).filter_map(|v| v.node).collect_tree();
     let mut free: Vec<_> = s.joined.iter().collect();
     free.retain(|(node, member)| {
         let seated = sitting.contains(*node) || s.seats.contains_key(&seat_of_node(**node));
@@ -281,7 +282,7 @@ pub(crate) fn next_change(s: &Situation, patience: Patience) -> Option<Change> {
     }
     for risky in [false, true] {
         if let Some(set) = choice.best(choice.ready, risky) {
-            return Some(Change::SetVoters(choice.seats_of(set).collect()));
+            return Some(Change::SetVoters(choice.seats_of(set).collect_tree()));
         }
         // It needs others, which must have the log first.
         if let Some(set) = choice.best(Set::MAX, risky) {
@@ -311,7 +312,8 @@ fn prefer_lasting(s: &Situation, patience: Patience) -> Option<Change> {
     let ready = learners.iter().filter(|(_, seat)| seat.dead_for.is_none() && stay(seat) > worst);
     if let Some((id, seat)) = ready.max_by_key(|(_, seat)| stay(seat)) {
         let set = voters.iter().map(|(id, _)| **id).filter(|id| id != *last).chain([**id]);
-        return (seat.caught_up && is_due(stay(seat))).then(|| Change::SetVoters(set.collect()));
+        return (seat.caught_up && is_due(stay(seat)))
+            .then(|| Change::SetVoters(set.collect_tree()));
     }
     let next = candidates(s, patience).into_iter().next().filter(|_| learners.len() < 2)?;
     let by = s.joined.get(&next)?.stay;

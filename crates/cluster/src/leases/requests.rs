@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use weft_host::collections::CollectTree;
 use weft_ipam::leases::{AllocError, ClaimError};
 use weft_proto::api::{GcRequest, LeaseInfo};
 use weft_proto::attachment::AttachmentKey;
@@ -424,7 +425,7 @@ impl IpamService {
     /// networks and lists of their own, so a lease whose network is not known (an older plugin
     /// made it, or it was rebuilt from its interface) waits for its DEL or the sweep.
     pub fn unlisted(&self, request: &GcRequest) -> Vec<AttachmentKey> {
-        let keep: BTreeSet<&AttachmentKey> = request.keep.iter().collect();
+        let keep: BTreeSet<&AttachmentKey> = request.keep.iter().collect_tree();
         let state = self.lock();
         let same = |l: &&LeaseInfo| l.network.is_some() && l.network == request.network;
         let listed = state.leases.values().filter(same).map(|lease| &lease.key);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use rand::seq::SliceRandom;
 use tokio::time::Instant;
+use weft_host::collections::CollectTree;
 use weft_proto::Family;
 use weft_proto::frame::Frame;
 use weft_proto::id::{NodeId, RequestId};
@@ -254,7 +255,7 @@ impl Supplier {
             .blocks()
             .filter(|b| Family::of_net(&b.prefix) == family && b.owner != me)
             .map(|b| b.owner)
-            .collect::<BTreeSet<_>>();
+            .collect_tree::<BTreeSet<_>>();
         let silent = {
             let mut silent = lock(&self.silent);
             // Whoever was dead may answer in its next life.

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use weft_host::collections::CollectTree;
 use weft_netlink::thread::GATHER;
 
 use super::{Driver, RETRY};
@@ -29,7 +30,7 @@ impl Driver {
             .links
             .iter()
             .map(|(name, link)| (name.clone(), link.index))
-            .collect();
+            .collect_tree();
         if self.config.before.is_some() {
             takeover::before_routes_change(&mut self.sockets.nft, &plan.ops);
         }
@@ -52,7 +53,7 @@ impl Driver {
         if !gone.is_empty() {
             tracing::debug!(count = gone.len(), "devices of pods went since the last look");
             let names = gone.iter().filter_map(OpError::gone_host_end).map(str::to_owned);
-            self.seen.observed.drop_host_ends(&names.collect());
+            self.seen.observed.drop_host_ends(&names.collect_tree());
             self.schedule.reconcile_at = self.schedule.reconcile_at.min(Instant::now() + GATHER);
         }
         if !failures.is_empty() && !tunnels::are_as_seen(&self.seen.observed.links) {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
+use weft_host::collections::CollectTree;
 use weft_proto::names::{BRIDGE, VXLAN};
 
 use super::super::DataplaneError;
@@ -37,7 +38,7 @@ struct Touched {
 
 impl Touched {
     fn of(intent: &Intent, changes: &[PodChange]) -> Self {
-        let last: BTreeMap<_, _> = changes.iter().map(|(key, pod)| (key, pod)).collect();
+        let last: BTreeMap<_, _> = changes.iter().map(|(key, pod)| (key, pod)).collect_tree();
         Self {
             before: last.keys().filter_map(|key| intent.pods.get(*key).cloned()).collect(),
             after: last.into_values().flatten().cloned().collect(),
@@ -50,7 +51,8 @@ impl Touched {
 
     /// One of these wants a host port that another pod has: who gets it depends on all.
     fn clashes(&self, elements: &Elements) -> bool {
-        let gone: BTreeSet<_> = self.before.iter().flat_map(pod_elements).map(|(k, _)| k).collect();
+        let gone: BTreeSet<_> =
+            self.before.iter().flat_map(pod_elements).map(|(k, _)| k).collect_tree();
         let mut new = Elements::new();
         self.after.iter().flat_map(pod_elements).any(|(key, value)| {
             let there = elements.get(&key).filter(|_| !gone.contains(&key));
@@ -80,7 +82,7 @@ impl Touched {
 
     /// What is wanted of these alone.
     fn desired(&self) -> DesiredPods {
-        self.after.iter().map(desired_pod).collect()
+        self.after.iter().map(desired_pod).collect_tree()
     }
 
     /// What was last seen of them.
@@ -173,7 +175,7 @@ fn edits(
         keys.iter()
             .filter_map(|key| of.get_key_value(key))
             .map(|(k, v)| (k.clone(), v.clone()))
-            .collect()
+            .collect_tree()
     };
     let (from, mut to) = (some(there), some(wanted));
     if settling {

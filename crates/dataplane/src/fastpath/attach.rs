@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use nix::libc::{RTM_DELTFILTER, RTM_GETQDISC, RTM_GETTFILTER, RTM_NEWQDISC, RTM_NEWTFILTER};
+use weft_host::collections::CollectTree;
 use weft_proto::names::{VXLAN, is_host_ifname};
 
 use super::program::{ETH_P_IP, Side};
@@ -74,7 +75,7 @@ pub(crate) fn places(links: &BTreeMap<String, Link>, devices: &Devices) -> BTree
             .is_none_or(|queues| !queues.shaped && (queues.beside.is_none() || queues.has_place()));
         free && known.insert(index & 0xffff)
     });
-    all.into_iter().map(|(side, index)| (index, side)).collect()
+    all.into_iter().map(|(side, index)| (index, side)).collect_tree()
 }
 
 /// What to change so that exactly the devices in `places` have the programs `wanted` of their

@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
+use weft_host::collections::CollectTree;
 use weft_proto::api::{Condition, Reason};
 use weft_proto::names::{BRIDGE, NFT_TABLE};
 
@@ -155,7 +156,7 @@ fn passed(ways: &BTreeMap<String, ChainEffect>, first: &str) -> BTreeSet<IpNet> 
         let Some(way) = ways.get(name) else { continue };
         if way.by_map {
             // It may lead to any of them.
-            return ways.values().flat_map(|way| &way.passes).copied().collect();
+            return ways.values().flat_map(|way| &way.passes).copied().collect_tree();
         }
         passes.extend(&way.passes);
         left.extend(way.to.iter().map(String::as_str).filter(|&to| known.insert(to)));
@@ -238,7 +239,7 @@ impl Chain {
     /// drops all. What others put before them that drops some of it is their say.
     fn has_accepts(&self, wanted: &[RuleSpec]) -> bool {
         let open = self.rules.iter().take_while(|rule| !rule.drops_all);
-        let marks: BTreeSet<&str> = open.filter_map(|rule| rule.mark.as_deref()).collect();
+        let marks: BTreeSet<&str> = open.filter_map(|rule| rule.mark.as_deref()).collect_tree();
         wanted.iter().all(|rule| marks.contains(rule.mark().as_str()))
     }
 }

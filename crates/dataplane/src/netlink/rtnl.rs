@@ -38,6 +38,7 @@ use rtnetlink::{Error, Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkV
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
+use weft_host::collections::CollectTree;
 use weft_proto::names::VNI;
 
 use crate::apply::HOP_LIMIT;
@@ -222,7 +223,7 @@ fn join_addresses(all: &mut Vec<AddressMessage>, found: Vec<AddressMessage>) {
         let ips: Vec<_> = address.attributes.iter().filter_map(ip).collect();
         (place(address), address.header.prefix_len, ips)
     };
-    let known: BTreeSet<_> = all.iter().map(which).collect();
+    let known: BTreeSet<_> = all.iter().map(which).collect_tree();
     all.extend(found.into_iter().filter(|address| !known.contains(&which(address))));
     all.sort_by_key(place);
 }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use netlink_sys::protocols::{NETLINK_GENERIC, NETLINK_XFRM};
 use nix::libc::{RTM_GETLINK, RTPROT_BOOT};
+use weft_host::collections::CollectTree;
 use weft_proto::Family;
 
 use super::frames::Devices;
@@ -98,7 +99,7 @@ impl Predecessor {
         let ipv6 = self.subnets.iter().any(|subnet| subnet.addr().is_ipv6());
         let found = self.bridge().and_then(|name| Some((name, links.get(name)?.mac)));
         let answer = |mac| ipv6.then_some(Advertisement { mac, overrides: false });
-        found.map(|(name, mac)| (name, answer(mac))).into_iter().collect()
+        found.map(|(name, mac)| (name, answer(mac))).into_iter().collect_tree()
     }
 
     /// What it has on this node. Nothing before its first pod.
@@ -107,7 +108,8 @@ impl Predecessor {
             let mut kernel = open()?;
             let links = links(&mut kernel)?;
             let Some(name) = self.bridge() else {
-                let devices = links.into_keys().filter(|dev| self.routes_pod_by(dev)).collect();
+                let devices =
+                    links.into_keys().filter(|dev| self.routes_pod_by(dev)).collect_tree();
                 return Ok(Layout { gateways: Vec::new(), devices });
             };
             let Some(bridge) = links.get(name).filter(|link| link.kind == Kind::Bridge) else {
@@ -211,7 +213,7 @@ fn remove_datapath() -> Result<(), Refused> {
 
 /// The names of all devices.
 pub fn device_names() -> Result<BTreeSet<String>, DataplaneError> {
-    aside(|| Ok(links(&mut open()?)?.into_keys().collect()))?
+    aside(|| Ok(links(&mut open()?)?.into_keys().collect_tree()))?
 }
 
 /// The kernel has an IPsec policy for packets to one of these ranges.

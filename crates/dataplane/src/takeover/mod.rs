@@ -26,6 +26,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::libc::{EBUSY, IFF_UP, RTM_DELNEIGH, RTM_NEWNEIGH, RTM_SETLINK};
+use weft_host::collections::CollectTree;
 use weft_proto::attachment::Alias;
 use weft_proto::names::{POD_GROUP, bridge_mac, host_ifname};
 
@@ -138,7 +139,7 @@ impl Mover {
         let mut kernel = open()?;
         let nft = netfilter()?;
         let links = links(&mut kernel)?;
-        let indexes = links.iter().map(|(name, link)| (name.clone(), link.index)).collect();
+        let indexes = links.iter().map(|(name, link)| (name.clone(), link.index)).collect_tree();
         Ok(Self { links, indexes, kernel, nft })
     }
 
@@ -412,7 +413,9 @@ fn name(pod: &Alias) -> String {
 /// The devices of pods that were taken over. `mac` is the node's.
 pub(crate) fn adopted(links: &BTreeMap<String, Link>, mac: Mac) -> Devices<'_> {
     let pods = links.iter().filter_map(|(dev, link)| Some((dev.as_str(), link.alias.as_ref()?)));
-    pods.filter(|(_, pod)| pod.origin.is_some()).map(|(dev, pod)| (dev, answer(pod, mac))).collect()
+    pods.filter(|(_, pod)| pod.origin.is_some())
+        .map(|(dev, pod)| (dev, answer(pod, mac)))
+        .collect_tree()
 }
 
 fn take_frames(nft: &mut Requests, devices: &Devices<'_>) -> Result<(), DataplaneError> {

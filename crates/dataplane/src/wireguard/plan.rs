@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
+use weft_host::collections::CollectTree;
 use weft_proto::Family;
 use weft_proto::id::NodeId;
 use weft_proto::names::{ENCRYPTION_RULE, ENCRYPTION_TABLE, fnv64};
@@ -77,7 +78,7 @@ pub(crate) fn plan(config: &Config, wanted: &Wanted, observed: &Observed, now: u
     let routes = routes(config.mode, wanted, &peers, device, now);
     // What is known to have no tunnel that works goes another way, also while settling.
     let known: BTreeSet<IpNet> =
-        wanted.peers.values().map(|peer| IpNet::from(peer.underlay)).collect();
+        wanted.peers.values().map(|peer| IpNet::from(peer.underlay)).collect_tree();
     let stale =
         |net: &&IpNet| !routes.contains_key(*net) && (!wanted.settling || known.contains(*net));
     let mut ops: Vec<Op> =
@@ -124,7 +125,7 @@ pub(crate) fn live(wanted: &Wanted, observed: &Observed, now: u64, used: bool) -
         let led = observed.routes.contains_key(&net) && ruled(Family::of(peer.underlay));
         seen.is_some_and(|seen| seen.is_live(now) && seen.allowed.contains(&net)) && led == used
     };
-    wanted.peers.iter().filter(|(_, peer)| works(peer)).map(|(node, _)| *node).collect()
+    wanted.peers.iter().filter(|(_, peer)| works(peer)).map(|(node, _)| *node).collect_tree()
 }
 
 /// Those of `ops` that put right what was right `before`: somebody has undone it. What has become
@@ -144,7 +145,7 @@ pub(crate) fn repairs<'a>(
             }
         }
     }
-    let due: BTreeSet<Op> = plan(config, wanted, &before, now).into_iter().collect();
+    let due: BTreeSet<Op> = plan(config, wanted, &before, now).into_iter().collect_tree();
     ops.iter().filter(|op| !due.contains(*op)).collect()
 }
 
@@ -157,7 +158,7 @@ fn usable<'a>(wanted: &'a Wanted, device: &Device, now: u64) -> Peers<'a> {
     let lot = |node: &NodeId| fnv64(&[&(now / TURN_S).to_le_bytes(), &node.0]);
     let mut peers: Vec<_> = wanted.peers.iter().collect();
     peers.sort_by_cached_key(|(node, peer)| (Reverse(proofs(peer, device, now)), lot(node)));
-    let mut taken: BTreeSet<IpAddr> = wanted.own.iter().copied().collect();
+    let mut taken: BTreeSet<IpAddr> = wanted.own.iter().copied().collect_tree();
     let mut out = Peers::new();
     for (_, peer) in peers {
         let own = device.key == Some(peer.key);
@@ -189,7 +190,8 @@ fn routes(
     // Somebody who claims the key and the address of another cannot make packets for the other go in
     // the clear.
     let steady = wanted.peers.values().filter(|peer| !peer.fallback);
-    let steady: BTreeSet<(Key, IpAddr)> = steady.map(|peer| (peer.key, peer.underlay)).collect();
+    let steady: BTreeSet<(Key, IpAddr)> =
+        steady.map(|peer| (peer.key, peer.underlay)).collect_tree();
     let works = |peer: &Peer| {
         steady.contains(&(peer.key, peer.underlay))
             && device.peers.get(&peer.key).is_some_and(|seen| seen.is_live(now))
@@ -201,7 +203,7 @@ fn routes(
         Some((IpNet::from(to), *src))
     };
     let open = peers.values().filter(|peer| mode == EncryptionMode::Require || works(peer));
-    open.filter_map(|peer| route(peer)).collect()
+    open.filter_map(|peer| route(peer)).collect_tree()
 }
 
 fn set_device(

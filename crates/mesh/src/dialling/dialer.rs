@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use quinn::VarInt;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
+use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::Failure;
 
@@ -124,8 +125,10 @@ pub(crate) async fn targets_loop(state: Arc<State>) {
     }
     let mut tasks = Tasks(BTreeMap::new());
     loop {
-        let wanted: BTreeMap<u64, String> =
-            lock(&state.calls.targets).iter().map(|(name, t)| (t.epoch, name.clone())).collect();
+        let wanted: BTreeMap<u64, String> = lock(&state.calls.targets)
+            .iter()
+            .map(|(name, t)| (t.epoch, name.clone()))
+            .collect_tree();
         tasks.0.retain(|epoch, task| {
             let keep = wanted.contains_key(epoch);
             if !keep {
@@ -272,7 +275,7 @@ pub(crate) async fn maintain_loop(state: Arc<State>) {
         state.judge_copied();
         let view = Arc::clone(&state.membership.view.borrow());
         let conns = lock(&state.transport.pool).all();
-        let connected: BTreeSet<NodeId> = conns.iter().map(|c| c.node).collect();
+        let connected: BTreeSet<NodeId> = conns.iter().map(|c| c.node).collect_tree();
         let living = view
             .members
             .iter()

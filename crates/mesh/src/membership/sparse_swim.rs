@@ -12,6 +12,7 @@ use foca::{AccumulatingRuntime, Codec, Foca, Member, Message, State, Timer};
 use rand10::SeedableRng;
 use rand10::rngs::SmallRng;
 use rand10::seq::{IteratorRandom, SliceRandom};
+use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::Standing;
 
@@ -222,7 +223,7 @@ impl Swim {
         let larger = (there, from) > (here, me.node);
         let neighbours =
             self.peers.connected.keys().filter(|node| !self.peers.silent.contains(node));
-        let speaking: BTreeSet<NodeId> = neighbours.copied().chain([from]).collect();
+        let speaking: BTreeSet<NodeId> = neighbours.copied().chain([from]).collect_tree();
         let speaks = |ids: &[SwimId]| ids.iter().any(|id| speaking.contains(&id.node));
         if dead_here.len() >= many && larger {
             if speaks(&dead_here) {

@@ -11,6 +11,7 @@ use foca::{
 };
 use rand10::SeedableRng;
 use rand10::rngs::SmallRng;
+use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::Standing;
 
@@ -354,7 +355,7 @@ impl Swim {
         if self.greetings.forgotten.is_empty() {
             return;
         }
-        let known: BTreeSet<_> = known.iter().copied().collect();
+        let known: BTreeSet<_> = known.iter().copied().collect_tree();
         let mut dead = std::mem::take(&mut self.greetings.forgotten);
         dead.retain(|id| known.contains(&(id.node, id.session)));
         let dead: Vec<_> = dead.into_iter().map(Member::down).collect();

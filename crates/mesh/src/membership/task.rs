@@ -115,9 +115,9 @@ pub(crate) fn notify(state: &Arc<State>, to: NodeId, frame: Frame) {
     let Ok(permit) = Arc::clone(&state.transport.notifying).try_acquire_owned() else {
         return state.count("notify_dropped");
     };
-    let runtime = state.runtime.clone();
+    let _runtime = state.runtime.enter();
     let state = Arc::clone(state);
-    runtime.spawn(async move {
+    spawn(async move {
         match reach(&state, to).await {
             Ok(conn) => conn::notify(&state, &conn, &frame).await,
             Err(_) => state.count("notify_unreachable"),

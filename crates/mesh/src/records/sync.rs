@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::seq::IndexedRandom;
+use weft_host::collections::CollectTree;
 use weft_proto::frame::Frame;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{
@@ -99,7 +100,7 @@ pub(crate) fn take_records(state: &State, conn: &Conn, mut records: Vec<NodeReco
     records.retain(|record| record.node != conn.node || record.name == conn.name);
     let misnamed = told - records.len();
     let connected: BTreeSet<NodeId> =
-        lock(&state.transport.pool).all().iter().map(|c| c.node).collect();
+        lock(&state.transport.pool).all().iter().map(|c| c.node).collect_tree();
     let records = records.into_iter().map(Arc::new);
     let taken =
         lock(&state.gossip.records).take(conn.node, records, |node| connected.contains(&node));

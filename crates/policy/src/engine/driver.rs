@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::poll::{PollFd, PollFlags};
+use weft_host::collections::CollectTree;
 use weft_proto::api::{PolicyPod, PolicyTable};
 
 use super::handle::{Command, Shared};
@@ -397,7 +398,7 @@ impl Driver {
     /// Others had changed the table: connections that began meanwhile may be forbidden.
     fn doubt_established(&self) {
         let known = matches!(self.rules.stage, Stage::Following(_));
-        let changed = self.knowledge.world.state().subjects.keys().copied().collect();
+        let changed = self.knowledge.world.state().subjects.keys().copied().collect_tree();
         let job = Job { changed, ..Job::default() };
         if known
             && self.config.drop_established
@@ -417,7 +418,7 @@ impl Driver {
     fn ask_for_strangers(&self) {
         let sets = self.rules.observed.sets.values().filter(|set| !set.shape.intervals());
         let known: BTreeSet<IpAddr> =
-            sets.flat_map(|set| set.elements.keys().filter_map(holder)).collect();
+            sets.flat_map(|set| set.elements.keys().filter_map(holder)).collect_tree();
         self.shared.wanted.add(known.into_iter().filter(|ip| self.is_stranger(*ip)));
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Instant;
 
+use weft_host::collections::CollectTree;
 use weft_proto::Family;
 use weft_proto::api::{PolicyRefusedPort, PolicyStatus};
 
@@ -63,7 +64,7 @@ impl DropCounters {
                 let port = u16::from_be_bytes(key.get(4..6)?.try_into().ok()?);
                 Some(((*key.first()?, port), count))
             })
-            .collect();
+            .collect_tree();
         self.take(found, ports);
         Ok(())
     }

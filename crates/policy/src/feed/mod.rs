@@ -32,6 +32,7 @@ use ipnet::IpNet;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
+use weft_host::collections::CollectTree;
 use weft_proto::api::Condition;
 
 use self::core::{Core, Object, Op, Source, Speaks};
@@ -256,14 +257,14 @@ impl Feed {
     pub async fn run(self, api: Asked, node_name: String, memory: Option<(PathBuf, String)>) {
         let mut memory = match memory {
             Some((path, cluster)) => {
-                let load = tokio::task::spawn_blocking(move || memory::load(&path, &cluster));
+                let load = weft_host::machine::blocking(move || memory::load(&path, &cluster));
                 load.await.ok().flatten()
             }
             None => None,
         };
         let readings = Arc::new(Readings::default());
         if let Some(recalled) = &memory {
-            let sources = recalled.objects.iter().map(|((source, _), _)| *source).collect();
+            let sources = recalled.objects.iter().map(|((source, _), _)| *source).collect_tree();
             self.shared.state().core.expect_memory(sources);
             readings.recall(recalled.objects.iter().map(|(_, known)| known));
         }

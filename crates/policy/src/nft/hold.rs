@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use weft_host::collections::CollectTree;
 use weft_proto::Family;
 
 use super::elements::holder;
@@ -67,7 +68,7 @@ impl Held {
     /// Forgets addresses that are no pod's any more; tells which.
     pub(crate) fn keep(&mut self, local: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
         let gone: BTreeSet<IpAddr> =
-            self.verdicts.keys().map(|(ip, _)| *ip).filter(|ip| !local.contains(ip)).collect();
+            self.verdicts.keys().map(|(ip, _)| *ip).filter(|ip| !local.contains(ip)).collect_tree();
         gone.iter().for_each(|ip| self.renew(*ip));
         gone
     }
@@ -94,7 +95,7 @@ impl Held {
                 .iter()
                 .filter(|(name, _)| fixed.sets.contains_key(*name))
                 .map(|(name, set)| (name.clone(), set.clone()))
-                .collect(),
+                .collect_tree(),
             chains: observed
                 .chains
                 .iter()
@@ -102,7 +103,7 @@ impl Held {
                     fixed.chains.contains_key(*name) || ENTRIES.contains(&name.as_str())
                 })
                 .map(|(name, chain)| (name.clone(), chain.clone()))
-                .collect(),
+                .collect_tree(),
         };
         let edit =
             diff(&self.desired(&fixed.sets, |chain| observed.chains.contains_key(chain)), &known);
@@ -177,11 +178,11 @@ impl Held {
         for (name, set) in &observed.sets {
             if !out.sets.contains_key(name) {
                 let stay = set.elements.iter().filter(|(key, _)| !self.is_anew(set, key));
-                let elements = stay.map(|(key, value)| (key.clone(), value.clone())).collect();
+                let elements = stay.map(|(key, value)| (key.clone(), value.clone())).collect_tree();
                 out.sets.insert(name.clone(), Set { shape: set.shape, elements });
             }
         }
-        let made: BTreeSet<String> = out.chains.keys().cloned().collect();
+        let made: BTreeSet<String> = out.chains.keys().cloned().collect_tree();
         self.place(&mut out, |chain| made.contains(chain) || observed.chains.contains_key(chain));
         settle(&mut out);
         out
@@ -193,7 +194,7 @@ fn common<T: Clone, U>(
     with: &BTreeMap<String, U>,
 ) -> BTreeMap<String, T> {
     let both = of.iter().filter(|(name, _)| with.contains_key(*name));
-    both.map(|(name, value)| (name.clone(), value.clone())).collect()
+    both.map(|(name, value)| (name.clone(), value.clone())).collect_tree()
 }
 
 fn deny(slot: Slot, family: Family) -> String {

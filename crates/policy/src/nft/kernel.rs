@@ -6,6 +6,7 @@ use std::sync::Once;
 use super::TABLE;
 use super::layout::reset;
 use super::model::{Body, Edit, Elements, Key, Observed, Set, Shape};
+use weft_host::collections::CollectTree;
 use weft_netlink::codec::{F_APPEND, F_CREATE, Writer, attr, be32, text};
 use weft_netlink::nft::batch::{
     Batch, DELCHAIN, DELRULE, DELSET, DELSETELEM, GETSET, GETTABLE, INET, NEWCHAIN, NEWRULE,
@@ -239,7 +240,7 @@ pub(crate) fn counts(
         let key = attr(element, 1).and_then(|key| attr(key, 1))?;
         Some((key.into(), attr(element, 7).and_then(counter).unwrap_or_default()))
     };
-    Ok(elements(socket, set, counted)?.into_iter().collect())
+    Ok(elements(socket, set, counted)?.into_iter().collect_tree())
 }
 
 pub fn counter(expression: &[u8]) -> Option<u64> {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::entries::ENTRIES;
+use weft_host::collections::CollectTree;
 use weft_netlink::nft::batch::mark;
 use weft_netlink::nft::types::{Chain, Hook};
 
@@ -166,9 +167,9 @@ pub(crate) fn rebuild(desired: &Desired) -> Edit {
     };
     Edit {
         reset: true,
-        new_sets: desired.sets.iter().map(|(name, set)| (name.clone(), set.shape)).collect(),
+        new_sets: desired.sets.iter().map(|(name, set)| (name.clone(), set.shape)).collect_tree(),
         new_chains: desired.chains.clone(),
-        add: desired.sets.iter().filter_map(filled).collect(),
+        add: desired.sets.iter().filter_map(filled).collect_tree(),
         ..Edit::default()
     }
 }
@@ -203,9 +204,9 @@ pub(crate) fn diff(desired: &Desired, observed: &Observed) -> Edit {
         };
     }
     let strange = |name: &&String| !desired.chains.contains_key(*name);
-    edit.old_chains = observed.chains.keys().filter(strange).cloned().collect();
+    edit.old_chains = observed.chains.keys().filter(strange).cloned().collect_tree();
     let strange = |name: &&String| !desired.sets.contains_key(*name);
-    edit.old_sets = observed.sets.keys().filter(strange).cloned().collect();
+    edit.old_sets = observed.sets.keys().filter(strange).cloned().collect_tree();
     let none = Elements::new();
     for (name, set) in &desired.sets {
         let found = observed.sets.get(name);

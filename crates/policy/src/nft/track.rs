@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use weft_host::collections::CollectTree;
 use weft_proto::Family;
 
 use super::elements::{keys, set_name, shape};
@@ -26,7 +27,7 @@ impl Tracker {
     /// Of a state.
     pub(crate) fn of(state: &PolicyState) -> Self {
         Self {
-            sets: state.sets.iter().map(|(id, (kind, _))| (id.clone(), *kind)).collect(),
+            sets: state.sets.iter().map(|(id, (kind, _))| (id.clone(), *kind)).collect_tree(),
             chains: state.chains.clone(),
             subjects: state.subjects.clone(),
         }
@@ -66,7 +67,7 @@ impl Tracker {
         let now = self.needs(families);
         if needs != now {
             let (mut old, mut new): (BTreeMap<_, _>, BTreeMap<_, _>) =
-                (needs.entries().collect(), now.entries().collect());
+                (needs.entries().collect_tree(), now.entries().collect_tree());
             old.retain(|name, _| new.remove(name).is_none());
             edit.old_chains.extend(old.into_keys());
             edit.new_chains.extend(new);
@@ -105,7 +106,7 @@ impl Tracker {
     ) {
         let Some(kind) = self.sets.get(id) else { return };
         let names: BTreeMap<Family, String> =
-            families.iter().map(|family| (family, set_name(*kind, family, id))).collect();
+            families.iter().map(|family| (family, set_name(*kind, family, id))).collect_tree();
         for (family, keys) in members.into_iter().map(keys) {
             if let Some(name) = names.get(&family) {
                 keys.into_iter().for_each(|key| with(name, key));
@@ -120,7 +121,7 @@ impl Tracker {
         }
         let old = self.subjects.remove(&ip);
         let elements = |of: &Option<Subject>| -> BTreeMap<_, _> {
-            of.iter().flat_map(|subject| elements_of(ip, subject)).collect()
+            of.iter().flat_map(|subject| elements_of(ip, subject)).collect_tree()
         };
         let (before, after) = (elements(&old), elements(&new));
         let changed =
@@ -150,7 +151,7 @@ impl Tracker {
         let more = delta.add.iter().filter(|(id, _)| !delta.new_sets.contains_key(*id));
         let more = more.map(|(id, who)| (id, who, Action::Accept));
         let mut out: BTreeSet<IpAddr> =
-            delta.subjects.iter().filter(|(_, s)| s.is_some()).map(|(ip, _)| *ip).collect();
+            delta.subjects.iter().filter(|(_, s)| s.is_some()).map(|(ip, _)| *ip).collect_tree();
         for (id, who, harmless) in less.chain(more) {
             let worse = |rule: &Rule| rule.action != harmless && named(rule, id);
             if self.chains.values().any(|c| c.admin.iter().chain(&c.main).any(worse)) {

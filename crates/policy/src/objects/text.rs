@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::sync::Arc;
+use weft_host::collections::CollectTree;
 
 /// A string that many objects share once it went through [`Intern`].
 pub type Text = Arc<str>;
@@ -39,7 +40,7 @@ impl fmt::Debug for Labels {
 
 impl FromIterator<(String, String)> for Labels {
     fn from_iter<I: IntoIterator<Item = (String, String)>>(pairs: I) -> Self {
-        let sorted: BTreeMap<String, String> = pairs.into_iter().collect();
+        let sorted: BTreeMap<String, String> = pairs.into_iter().collect_tree();
         Self(sorted.into_iter().map(|(k, v)| (k.into(), v.into())).collect())
     }
 }

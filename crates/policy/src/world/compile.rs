@@ -6,6 +6,7 @@ use super::merge::{Run, SetDefs};
 use crate::objects::cluster::{ClusterPolicy, ClusterRule, Tier};
 use crate::objects::{NamedPort, NetworkPolicy, Text, network};
 use crate::state::{Action, Chain, Direction, Peers, Ports, Rule, SetId};
+use weft_host::collections::CollectTree;
 
 /// What has a say about a pod in one direction.
 #[derive(Debug)]
@@ -104,7 +105,7 @@ pub(super) fn chain(
             Ports::PerDestination(id) => Some(id),
             Ports::Any | Ports::Listed(_) => None,
         }))
-        .collect();
+        .collect_tree();
     sets.retain(|id, _| named.contains(id));
     (Some(chain), sets)
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
+use weft_host::collections::CollectTree;
 use weft_proto::attachment::CUT;
 
 use super::compile::{self, Selected};
@@ -94,7 +95,7 @@ impl Known {
             }
             Change::NamespaceGone(name) => self.set_namespace(&name, None, touched),
             Change::AllNamespaces(all) => {
-                let new: BTreeSet<&Text> = all.iter().map(|space| &space.name).collect();
+                let new: BTreeSet<&Text> = all.iter().map(|space| &space.name).collect_tree();
                 let gone: Vec<Text> =
                     self.spaces.keys().filter(|name| !new.contains(name)).cloned().collect();
                 gone.iter().for_each(|name| self.set_namespace(name, None, touched));
@@ -108,7 +109,7 @@ impl Known {
             }
             Change::NodeGone(name) => touched.nodes |= self.nodes.remove(&name).is_some(),
             Change::AllNodes(all) => {
-                let all = all.into_iter().map(|node| (node.name.clone(), node)).collect();
+                let all = all.into_iter().map(|node| (node.name.clone(), node)).collect_tree();
                 touched.nodes |= self.nodes != all;
                 self.nodes = all;
             }
@@ -126,7 +127,7 @@ impl Known {
             Change::AllPolicies(all) => {
                 let id =
                     |policy: &NetworkPolicy| (policy.id.namespace.clone(), policy.id.name.clone());
-                let new: BTreeSet<(Text, Text)> = all.iter().map(id).collect();
+                let new: BTreeSet<(Text, Text)> = all.iter().map(id).collect_tree();
                 let old = self.spaces.values().flat_map(|space| space.policies.values());
                 let gone: Vec<_> = old.map(id).filter(|id| !new.contains(id)).collect();
                 for (space, name) in gone {
@@ -139,7 +140,7 @@ impl Known {
             }
             Change::ClusterPolicyGone(name) => self.set_cluster_policy(&name, None, touched),
             Change::AllClusterPolicies(all) => {
-                let new: BTreeSet<&Text> = all.iter().map(|policy| &policy.id.name).collect();
+                let new: BTreeSet<&Text> = all.iter().map(|policy| &policy.id.name).collect_tree();
                 let old = self.cluster.iter().map(|policy| policy.id.name.clone());
                 let gone: Vec<Text> = old.filter(|name| !new.contains(name)).collect();
                 gone.iter().for_each(|name| self.set_cluster_policy(name, None, touched));
@@ -148,7 +149,7 @@ impl Known {
             Change::Local(lease) => self.set_local(lease.id.clone(), Some(lease), touched),
             Change::LocalGone(id) => self.set_local(id, None, touched),
             Change::AllLocal(all) => {
-                let new: BTreeSet<&Text> = all.iter().map(|lease| &lease.id).collect();
+                let new: BTreeSet<&Text> = all.iter().map(|lease| &lease.id).collect_tree();
                 let gone: Vec<Text> =
                     self.locals.keys().filter(|id| !new.contains(id)).cloned().collect();
                 gone.into_iter().for_each(|id| self.set_local(id, None, touched));
@@ -310,7 +311,7 @@ impl Known {
         }
         let Some(mut lease) = new else { return };
         lease.addresses = {
-            let unique: BTreeSet<IpAddr> = lease.addresses.iter().copied().collect();
+            let unique: BTreeSet<IpAddr> = lease.addresses.iter().copied().collect_tree();
             unique.into_iter().collect()
         };
         for &address in &lease.addresses {

@@ -9,6 +9,7 @@ use super::update::Compiled;
 use crate::objects::Pod;
 use crate::selector::Selector;
 use crate::state::{Delta, Element, Protocol, SetId};
+use weft_host::collections::CollectTree;
 
 /// Up to so many groups are filled by looking for their pods, more by looking for the
 /// groups of every pod.
@@ -29,18 +30,19 @@ impl Compiled {
                 }
             }
         }
-        let both: BTreeSet<u32> = holder.sets.iter().chain(want.keys()).copied().collect();
+        let both: BTreeSet<u32> = holder.sets.iter().chain(want.keys()).copied().collect_tree();
         for number in both {
             let Some(set) = self.sets.get(number) else { continue };
             let Some((_, held)) = self.state.sets.get_mut(&set.id) else { continue };
-            let new: BTreeSet<Element> = want.get(&number).into_iter().flatten().copied().collect();
+            let new: BTreeSet<Element> =
+                want.get(&number).into_iter().flatten().copied().collect_tree();
             let old: BTreeSet<Element> = match set.def {
                 SetDef::Ports(..) => {
                     let first = Element::Port(address, Protocol::Tcp, 0);
                     let last = Element::Port(address, Protocol::Sctp, u16::MAX);
-                    held.range(first..=last).copied().collect()
+                    held.range(first..=last).copied().collect_tree()
                 }
-                _ => held.get(&Element::Address(address)).copied().into_iter().collect(),
+                _ => held.get(&Element::Address(address)).copied().into_iter().collect_tree(),
             };
             change(&set.id, held, &old, &new, delta);
         }
@@ -78,7 +80,7 @@ impl Compiled {
             }
             let Some((_, held)) = self.state.sets.get_mut(&set.id) else { continue };
             let elements = |of: &dyn Fn(&IpAddr) -> bool| -> BTreeSet<Element> {
-                touched.iter().filter(|ip| of(ip)).map(|ip| Element::Address(*ip)).collect()
+                touched.iter().filter(|ip| of(ip)).map(|ip| Element::Address(*ip)).collect_tree()
             };
             let old = elements(&|ip| held.contains(&Element::Address(*ip)));
             let new = elements(&|ip| speaks_for(known, *ip, ranges));
@@ -126,7 +128,7 @@ impl Compiled {
                 SetDef::Pods(_) | SetDef::Ports(..) => elements.remove(&number).unwrap_or_default(),
                 SetDef::Nodes(selector) => nodes(known, selector),
                 SetDef::Ranges(ranges) => {
-                    ranges.iter().map(|&(low, high)| Element::Range(low, high)).collect()
+                    ranges.iter().map(|&(low, high)| Element::Range(low, high)).collect_tree()
                 }
                 SetDef::Overlay(ranges) => {
                     let all = known.overlay.keys().filter(|ip| speaks_for(known, **ip, ranges));
@@ -165,10 +167,11 @@ fn change(
 /// rule that refuses them must not be evaded.
 fn nodes(known: &Known, selector: &Selector) -> BTreeSet<Element> {
     let selected = known.nodes.values().filter(|node| selector.matches(&node.labels));
-    let told: BTreeSet<IpAddr> = selected.flat_map(|node| node.addresses.iter().copied()).collect();
+    let told: BTreeSet<IpAddr> =
+        selected.flat_map(|node| node.addresses.iter().copied()).collect_tree();
     let theirs =
         known.overlay.iter().filter(|(_, beside)| beside.iter().any(|ip| told.contains(ip)));
-    theirs.map(|(overlay, _)| overlay).chain(&told).copied().map(Element::Address).collect()
+    theirs.map(|(overlay, _)| overlay).chain(&told).copied().map(Element::Address).collect_tree()
 }
 
 /// The ranges hold another address of the node with this overlay address, but not that one.

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 
 use super::known::{Known, Touched};
 use crate::objects::{Pod, PodRef, Text};
+use weft_host::collections::CollectTree;
 
 /// What a node says of an address in its own blocks.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,7 +31,7 @@ pub(super) struct NodeReportedAddresses {
 
 impl NodeReportedAddresses {
     fn all(&self) -> Box<[IpAddr]> {
-        let all: BTreeSet<IpAddr> = self.told.iter().chain(&self.more).copied().collect();
+        let all: BTreeSet<IpAddr> = self.told.iter().chain(&self.more).copied().collect_tree();
         all.into_iter().collect()
     }
 }

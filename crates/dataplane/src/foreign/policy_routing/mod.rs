@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 use nix::libc::EOPNOTSUPP;
+use weft_host::collections::CollectTree;
 use weft_proto::Family;
 use weft_proto::api::{Condition, Reason};
 
@@ -46,7 +47,7 @@ pub(crate) fn look(kernel: &mut Requests, desired: &Desired, observed: &Observed
         }
         // A kernel without such rules has none in the way.
         let Ok(rules) = rule::read(kernel, family) else { continue };
-        let own: BTreeSet<Own> = rules.iter().filter_map(Rule::own).collect();
+        let own: BTreeSet<Own> = rules.iter().filter_map(Rule::own).collect_tree();
         // Mostly nobody has such rules, and there may be thousands of peers.
         let mut found = None;
         let past = |rule: &Rule| {
@@ -97,7 +98,7 @@ fn wanted(
     mut past: impl FnMut(&Rule) -> Option<Past>,
 ) -> (BTreeSet<Own>, Option<Condition>) {
     let at = |priority: u32| -> BTreeSet<Own> {
-        ranges.iter().map(|range| Own { priority, range: *range }).collect()
+        ranges.iter().map(|range| Own { priority, range: *range }).collect_tree()
     };
     let main = rules.iter().filter(|rule| rule.is_main()).map(|rule| rule.priority).min();
     let others =

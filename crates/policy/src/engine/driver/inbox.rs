@@ -16,6 +16,7 @@ use crate::nft::track::Tracker;
 use crate::objects::{LocalPod, PodRef, Text};
 use crate::state::Delta;
 use crate::world::Change;
+use weft_host::collections::CollectTree;
 use weft_host::lock;
 use weft_netlink::thread;
 use weft_proto::settings::UnknownPods;
@@ -141,7 +142,8 @@ impl Driver {
             _ if known => {
                 self.rules.stage = Stage::Following(Tracker::of(self.knowledge.world.state()));
                 if self.config.drop_established {
-                    job.changed = self.knowledge.world.state().subjects.keys().copied().collect();
+                    job.changed =
+                        self.knowledge.world.state().subjects.keys().copied().collect_tree();
                 }
                 self.ask_for_strangers();
                 self.rules.observed = Observed::default();
@@ -164,7 +166,7 @@ impl Driver {
     /// Notes the leases; yields addresses that are no pod's any more.
     fn take_local(&mut self, pods: &[LocalPod]) -> BTreeSet<IpAddr> {
         let new: BTreeMap<Text, LocalPod> =
-            pods.iter().map(|pod| (pod.id.clone(), pod.clone())).collect();
+            pods.iter().map(|pod| (pod.id.clone(), pod.clone())).collect_tree();
         let old = std::mem::replace(&mut self.knowledge.local, new);
         let families =
             Families::of(self.knowledge.local.values().flat_map(|pod| pod.addresses.iter()));
@@ -173,7 +175,7 @@ impl Driver {
             let each = |(id, pod): (&Text, &LocalPod)| {
                 pod.addresses.iter().map(|ip| (*ip, id.clone())).collect::<Vec<_>>()
             };
-            of.iter().flat_map(each).collect()
+            of.iter().flat_map(each).collect_tree()
         };
         let holders = holder(&self.knowledge.local);
         // Also one that another pod got in the meantime.
@@ -181,8 +183,8 @@ impl Driver {
             .into_iter()
             .filter(|(ip, id)| holders.get(ip) != Some(id))
             .map(|(ip, _)| ip)
-            .collect();
-        let now: BTreeSet<IpAddr> = holders.into_keys().collect();
+            .collect_tree();
+        let now: BTreeSet<IpAddr> = holders.into_keys().collect_tree();
         if matches!(self.rules.stage, Stage::Waiting) {
             // Leases of an earlier life keep what they have, also if that is nothing.
             let mut held = Held::of(&self.rules.observed);
