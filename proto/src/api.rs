@@ -417,6 +417,9 @@ pub struct MemberStatus {
     /// blocks, and while it is dead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encrypted: Option<bool>,
+    /// Name of the node through which packets to its pods go, if the direct tunnel fails.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub via: Option<String>,
 }
 
 impl MemberStatus {
@@ -558,4 +561,7 @@ pub struct OverlayStatus {
     pub peers_lost: usize,
     /// Peers that answer only small probes.
     pub peers_large_lost: usize,
+    /// Peers that are reached through a third node.
+    #[serde(default)]
+    pub peers_detoured: usize,
 }

@@ -21,6 +21,11 @@ pub const METRICS_ADDR: &str = "[::]:6782";
 pub const ALPN: &[u8] = b"weft/1";
 /// The overlay's one VXLAN network identifier (24 bits; "weft" has none of its own).
 pub const VNI: u32 = 6784;
+/// The same for packets on a detour, on their way to the node that relays them.
+pub const RELAY_VNI: u32 = 6785;
+/// Socket priority of probes (`TC_PRIO_CONTROL`). It survives encapsulation, so rules can tell them
+/// from traffic; and a full queue of this node is not taken for a broken path.
+pub const PROBE_PRIORITY: u32 = 7;
 
 /// Pod network when `IPALLOC_RANGE` is not set.
 pub const DEFAULT_RANGE: &str = "10.32.0.0/12";

@@ -148,10 +148,11 @@ impl<'a> Follower<'a> {
             app.publish_leases();
             return;
         }
-        let (peers, unknown) = intent::peers(ledger, &self.book, app.me, &app.overlay.underlay);
+        let (mut peers, unknown) = intent::peers(ledger, &self.book, app.me, &app.overlay.underlay);
         {
             let mut routes = lock(&app.overlay.routes);
             routes.ledger = Some(Arc::clone(ledger));
+            routes.detours.apply(&mut peers);
             routes.peers = Arc::new(peers);
             routes.unknown.note(unknown, Instant::now());
         }

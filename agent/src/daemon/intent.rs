@@ -32,7 +32,7 @@ pub fn peers(
         match book.address(*owner, own) {
             Some(underlay) => {
                 let blocks = owned.iter().map(|(_, prefix)| *prefix).collect();
-                peers.push((*owner, PeerIntent { underlay, blocks }));
+                peers.push((*owner, PeerIntent { underlay, blocks, relay: None }));
             }
             None => unknown.push(*owner),
         }

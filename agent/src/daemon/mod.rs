@@ -48,6 +48,8 @@ use weft_mesh::MeshHandle;
 use weft_policy::engine::EngineHandle;
 use weft_policy::feed::Feed;
 
+use crate::nodes::detour::{Detouring, Detours};
+
 pub use cleanup::cleanup;
 pub use start::run;
 
@@ -80,6 +82,8 @@ pub(crate) struct Overlay {
     pub(crate) routes: Mutex<Routes>,
     /// Probes through the overlay.
     pub(crate) probing: Mutex<crate::nodes::probing::Probing>,
+    /// The search for a way round tunnels that fail.
+    pub(crate) detouring: Arc<Detouring>,
     /// Where nodes were when they were last heard of.
     pub(crate) book: Mutex<crate::nodes::overlay::Book>,
 }
@@ -120,10 +124,25 @@ pub(crate) struct App {
 pub(crate) struct Routes {
     pub ledger: Option<Arc<Ledger>>,
     pub peers: Arc<BTreeMap<NodeId, PeerIntent>>,
+    pub detours: Detours,
     /// Owners of blocks whose underlay address nobody has told yet: no route can be made for them.
     pub unknown: ActiveSince<NodeId>,
     /// Generation of the leases that were last handed to the data plane.
     published: Option<u64>,
+}
+
+impl Overlay {
+    fn new(config: &Config, underlay: Vec<IpAddr>) -> Self {
+        let detours =
+            if config.detours { Detours::open(&config.state_dir) } else { Detours::default() };
+        Self {
+            underlay,
+            detouring: Detouring::new(&detours, config.vxlan_port),
+            routes: Mutex::new(Routes { detours, ..Routes::default() }),
+            probing: Mutex::default(),
+            book: Mutex::default(),
+        }
+    }
 }
 
 impl App {

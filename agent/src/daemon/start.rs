@@ -22,7 +22,7 @@ use weft_proto::ledger::list;
 use weft_proto::names;
 
 use super::listeners::Listeners;
-use super::{App, LedgerRegistry, Routes, follow, http, key_file, range, slow_disk, status};
+use super::{App, LedgerRegistry, follow, http, key_file, range, slow_disk, status};
 use crate::api;
 use crate::conditions::condition_log;
 use crate::daemon::{archived_state, restart, state_format, state_owner};
@@ -238,12 +238,7 @@ async fn serve(mut config: Config) -> Result<End> {
             findings: crate::conditions::history::Findings::open(&config.run_dir),
             undecided: Mutex::default(),
         },
-        overlay: super::Overlay {
-            underlay,
-            routes: Mutex::new(Routes::default()),
-            probing: Mutex::default(),
-            book: Mutex::default(),
-        },
+        overlay: super::Overlay::new(&config, underlay),
         life: super::Life {
             started: Instant::now(),
             recovered: AtomicBool::new(false),
@@ -377,6 +372,7 @@ fn dataplane_config(
         mesh_port: config.mesh_port,
         vxlan_port: config.vxlan_port,
         direct_routing: config.direct_routing,
+        detours: config.detours,
         encryption: config.encryption,
         encryption_port: config.encryption_port,
         forward_accept: config.forward_accept,
@@ -485,6 +481,7 @@ fn spawn_tasks(
     spawn_in(tasks, wireguard::exchange(Arc::clone(app)));
     spawn_in(tasks, tunnel_checks::run(Arc::clone(app)));
     spawn_in(tasks, probing::run(Arc::clone(app)));
+    spawn_in(tasks, crate::nodes::detour::run(Arc::clone(app)));
     spawn_in(tasks, installer::run(Arc::clone(app)));
     spawn_in(tasks, kubernetes::rounds(Arc::clone(app)));
     spawn_in(tasks, kubernetes::departures(Arc::clone(app)));

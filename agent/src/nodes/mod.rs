@@ -3,6 +3,7 @@
 
 pub(crate) mod ask;
 pub(crate) mod cluster_status;
+pub mod detour;
 pub(crate) mod duplicate_identity;
 pub(crate) mod encryption;
 pub(crate) mod founding;

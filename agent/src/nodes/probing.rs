@@ -17,10 +17,10 @@ use weft_proto::names::PROBE_PORT;
 
 use crate::daemon::App;
 use crate::daemon::status::NAMED;
-use crate::nodes::peer_diagnostics;
 use crate::nodes::probe::{
     Echo, Fault, Packet, Peer, ProbeSocket, Prober, SMALLEST, Verdict, udp_payload,
 };
+use crate::nodes::{detour, peer_diagnostics};
 use weft_host::text::first_of;
 use weft_host::{aligned_timer, lock};
 use weft_mesh::FULL_MESH;
@@ -36,8 +36,8 @@ const VOLLEY: usize = 4;
 const PACKETS: u32 = 4096;
 /// Of these, packets that may wait in a socket when a tick begins.
 const WAITING: u32 = 256;
-/// Only the beginning of a packet is looked at; padding is dropped by the kernel.
-const BUFFER: usize = SMALLEST + 4;
+/// Room for a packet of the mesh on a detour. The padding of large probes may be cut off.
+const BUFFER: usize = 1536;
 
 /// What probing knows and counts.
 #[derive(Debug, Default)]
@@ -194,7 +194,11 @@ fn handle_packet(
     };
     let Some(socket) = slot.as_ref() else { return };
     let now = app.life.started.elapsed();
-    let packet = buffer.get(..length.min(buffer.len())).and_then(Packet::decode);
+    let bytes = &buffer[..length.min(buffer.len())];
+    if detour::Message::decode(bytes).is_some_and(|message| detour::receive(app, from, message)) {
+        return;
+    }
+    let packet = Packet::decode(bytes);
     let mut probing = lock(&app.overlay.probing);
     match packet {
         Some(Packet::Request(nonce)) if echo.allows(now, from, app.consensus.ledger().ranges()) => {
@@ -337,6 +341,11 @@ impl App {
         lost.map(|(node, _, age)| (node, age)).collect_tree()
     }
 
+    /// Peers whose last probe was lost.
+    pub(crate) fn losing_peers(&self) -> Vec<NodeId> {
+        lock(&self.overlay.probing).prober.losing().collect()
+    }
+
     /// Packets to these peers go another way now, or seem to be lost.
     pub(crate) fn probe_soon(&self, peers: impl Iterator<Item = NodeId>) {
         let mut probing = lock(&self.overlay.probing);
@@ -442,11 +451,22 @@ impl App {
         differing.sort();
         all.extend(ports::condition(&differing, self.config.vxlan_port, well));
         all.extend(peer_diagnostics::too_large(narrow, (mtu, self.config.encryption)));
+        let detours = lock(&self.overlay.routes).detours.clone();
+        all.extend(detours.condition(view, self.me, || {
+            let port = self.config.vxlan_port;
+            self.with_encryption(format!(
+                "check that UDP {port} (VXLAN_PORT) gets from each of the two nodes to the other, \
+                 without loss and also in packets of full size"
+            ))
+        }));
         all
     }
 
     /// Puts what probes found into the status of members.
     pub(crate) fn overlay_status(&self, members: &mut [MemberStatus]) -> OverlayStatus {
+        let (view, detours) = (self.mesh.view(), lock(&self.overlay.routes).detours.clone());
+        let path_probes = self.overlay.detouring.sent();
+        let mut status = OverlayStatus::default();
         let probing = lock(&self.overlay.probing);
         for member in members.iter_mut().filter(|m| !m.is_dead()) {
             let Ok(node) = member.id.parse() else { continue };
@@ -454,8 +474,9 @@ impl App {
             let micros = |rtt: Duration| u64::try_from(rtt.as_micros()).unwrap_or(u64::MAX);
             member.overlay_ok = verdict.ok;
             member.overlay_rtt_us = verdict.rtt.map(micros);
+            member.via = detours.via(node).map(|relay| view.name_of(relay));
+            status.peers_detoured += usize::from(member.via.is_some());
         }
-        let mut status = OverlayStatus::default();
         for (_, verdict) in probing.prober.verdicts() {
             match verdict.fault {
                 Some((Fault::All, _)) => status.peers_lost += 1,
@@ -473,6 +494,7 @@ impl App {
             ("answers_given", probing.answers_given),
             ("refused", probing.refused),
             ("unsent", probing.unsent),
+            ("sent_on_paths", path_probes),
         ]
         .map(|(name, count)| (name.to_owned(), count))
         .into();

@@ -368,7 +368,10 @@ mod tests {
 
     fn peers(underlay: &[(u8, &str)]) -> Arc<BTreeMap<NodeId, PeerIntent>> {
         let peer = |(n, ip): &(u8, &str)| {
-            (node(*n), PeerIntent { underlay: ip.parse().unwrap(), blocks: Vec::new() })
+            (
+                node(*n),
+                PeerIntent { underlay: ip.parse().unwrap(), blocks: Vec::new(), relay: None },
+            )
         };
         Arc::new(underlay.iter().map(peer).collect())
     }

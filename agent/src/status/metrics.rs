@@ -300,6 +300,9 @@ fn overlay(page: &mut Page, status: &Status) {
     let states = [("ok", o.peers_ok), ("lost", o.peers_lost), ("large_lost", o.peers_large_lost)];
     let head = ("weft_overlay_probe_peers", "gauge", "Peers by what their probes say.");
     page.by(head, "state", states.map(|(state, count)| (state, count as f64)));
+    let help = "Peers that are reached through a third node.";
+    page.head("weft_overlay_detours", "gauge", help);
+    page.sample("weft_overlay_detours", &[], o.peers_detoured as f64);
     let help = "1 if probes of a peer come back; among many peers, only 0.";
     page.head("weft_overlay_probe_ok", "gauge", help);
     let named = |m: &&MemberStatus| !is_large(status) || m.overlay_ok == Some(false);

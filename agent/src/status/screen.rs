@@ -202,10 +202,11 @@ fn kubernetes(k: &KubernetesStatus) -> String {
 
 /// Round-trip time through the overlay, or that something dies there.
 fn overlay(m: &MemberStatus) -> String {
+    let via = m.via.as_ref().map(|relay| format!(" via {}", clean(relay))).unwrap_or_default();
     match (m.overlay_ok, m.overlay_rtt_us) {
         (Some(false), _) => "FAILS".to_owned(),
-        (_, Some(us)) => millis(us),
-        (_, None) => "-".to_owned(),
+        (_, Some(us)) => millis(us) + &via,
+        (_, None) => format!("-{via}"),
     }
 }
 
@@ -216,7 +217,7 @@ fn table(status: &Status) -> String {
     }
     // Trouble first: on a large cluster the rest is cut.
     let well = |m: &MemberStatus| m.is_alive() && m.overlay_ok != Some(false);
-    members.sort_by_key(|m| (well(m), m.name.clone()));
+    members.sort_by_key(|m| (well(m), m.via.is_none(), m.name.clone()));
     let head = ["NAME", "STATE", "ADDRESS", "RTT", "OVERLAY", "BLOCKS", "LEASES", "VERSION"];
     let mut rows = vec![head.map(str::to_owned)];
     for m in members.iter().take(ROWS) {

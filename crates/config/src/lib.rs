@@ -129,6 +129,8 @@ pub struct Config {
     pub vxlan_port: u16,
     /// No encapsulation towards on-link nodes.
     pub direct_routing: bool,
+    /// Where a tunnel fails, packets go through a third node; and this node relays for others.
+    pub detours: bool,
     /// Whether pods' packets between nodes are encrypted.
     pub encryption: EncryptionMode,
     /// UDP port of encrypted packets.
@@ -276,6 +278,9 @@ fn read(r: &mut Reader<'_>) -> Config {
         value::free_port(text, &[probes, mesh])
     });
     let direct_routing = r.word("DIRECT_ROUTING", SWITCH);
+    // A detour is made of tunnels, and reverse path filters drop what comes by one from a node
+    // that is reached without.
+    let detours = r.word("DETOURS", SWITCH) && !direct_routing;
     let encryption =
         r.get("ENCRYPTION", EncryptionMode::Off, |text| value::encryption(text, direct_routing));
     // Who brings this name along may rely on what it did there.
@@ -334,6 +339,7 @@ fn read(r: &mut Reader<'_>) -> Config {
         mesh_port,
         vxlan_port,
         direct_routing,
+        detours,
         encryption,
         encryption_port: r.get("ENCRYPTION_PORT", weft_proto::names::ENCRYPTION_PORT, |text| {
             match encryption {

@@ -187,6 +187,8 @@ pub const VARS: &[Var] = &[
         .help("UDP port of the overlay"),
     Var::new("DIRECT_ROUTING", "0", BOOL).words(SWITCH)
         .help("no encapsulation towards nodes on the same link"),
+    Var::new("DETOURS", "1", BOOL).words(SWITCH)
+        .help("where a tunnel fails, packets go through a third node; and this node relays for others"),
     Var::new("ENCRYPTION", "off", "off, prefer or require").words(&["off", "prefer", "require"])
         .example("prefer")
         .help("encrypt pods' packets between nodes; prefer: where the other node does so too, require: always"),

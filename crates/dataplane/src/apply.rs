@@ -19,7 +19,7 @@ use nix::libc::{
     RTM_SETLINK, RTN_BLACKHOLE, RTN_UNREACHABLE,
 };
 use weft_proto::Family;
-use weft_proto::names::{POD_GROUP, RT_PROTOCOL, VNI, vxlan_gateway};
+use weft_proto::names::{POD_GROUP, RELAY_VNI, RT_PROTOCOL, VNI, vxlan_gateway};
 
 use super::fastpath::make_place;
 use super::model::{HOLD, Kind, Mac, Nexthop, Op, Route, RouteKey, Target, Via};
@@ -294,11 +294,12 @@ pub(crate) fn write_nexthop(w: &mut Writer, id: u32, index: u32, nexthop: &Nexth
     w.attr_u32(5, index);
     match &nexthop.via {
         Via::Direct { gateway, .. } => w.attr_ip(6, *gateway),
-        Via::Tunnel { dst } => {
+        via @ (Via::Tunnel { dst } | Via::Relay { dst }) => {
+            let vni = if matches!(via, Via::Relay { .. }) { RELAY_VNI } else { VNI };
             w.attr_ip(6, vxlan_gateway(*dst, nexthop.family));
             w.attr_u16(7, if dst.is_ipv6() { 4 } else { 2 });
             w.nest(8, |w| {
-                w.attr(1, &u64::from(VNI).to_be_bytes());
+                w.attr(1, &u64::from(vni).to_be_bytes());
                 w.attr_ip(2, *dst);
                 w.attr_u8(4, HOP_LIMIT);
                 if dst.is_ipv6() {

@@ -66,6 +66,7 @@ pub(crate) struct Report {
     pub cut_off: BTreeMap<IpAddr, String>,
     /// Chains of others that let in, or out, only what a rule names.
     pub firewall: BTreeSet<String>,
+    pub lightweight: bool,
 }
 
 /// The last intent or change that was applied, and how that went.
@@ -228,6 +229,11 @@ impl DataplaneHandle {
     /// calls them.
     pub fn firewall(&self) -> Vec<String> {
         lock(&self.owner.shared.report).firewall.iter().cloned().collect()
+    }
+
+    /// Routes can take detours: that needs lightweight tunnels.
+    pub fn takes_detours(&self) -> bool {
+        lock(&self.owner.shared.report).lightweight
     }
 
     /// The flows that take the short way.

@@ -37,6 +37,17 @@ pub struct PeerIntent {
     pub underlay: IpAddr,
     /// Its blocks.
     pub blocks: Vec<IpNet>,
+    /// The node through which its packets go, while the direct tunnel fails.
+    pub relay: Option<Relay>,
+}
+
+/// A node that passes packets on to a peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Relay {
+    /// Who.
+    pub node: NodeId,
+    /// Outer destination address.
+    pub underlay: IpAddr,
 }
 
 /// One attachment of this node.

@@ -47,6 +47,7 @@ use std::path::PathBuf;
 
 pub(crate) use apply::{BATCH, OpError, batch, route_header};
 pub use cleanup::{attached, cleanup, failed, overlaps};
+pub use firewall::traffic::{Traffic, TrafficReader};
 pub use handle::{Dataplane, DataplaneHandle, WiredPod};
 pub use observe::link_named;
 pub use refusal::AGAIN;
@@ -77,6 +78,8 @@ pub struct DataplaneConfig {
     pub encryption_port: u16,
     /// Plain routes instead of tunnels to on-link peers.
     pub direct_routing: bool,
+    /// Packets on a detour are relayed, and the kernel notes which tunnels are used.
+    pub detours: bool,
     /// Keep accepts of ours in iptables' FORWARD chain where it drops.
     pub forward_accept: bool,
     /// The agent enforces network policy: nobody else should.
@@ -106,6 +109,7 @@ impl DataplaneConfig {
             encryption: EncryptionMode::Off,
             encryption_port: ENCRYPTION_PORT,
             direct_routing: false,
+            detours: true,
             forward_accept: true,
             enforces_policy: true,
             fast_path: false,

@@ -75,6 +75,11 @@ pub enum Via {
         /// Outer destination.
         dst: IpAddr,
     },
+    /// The same to a node that passes it on: a detour.
+    Relay {
+        /// Outer destination.
+        dst: IpAddr,
+    },
     /// As it is, to an on-link node; or by a device of tunnels that knows by itself where this one
     /// ends.
     Direct {
@@ -89,7 +94,7 @@ impl Via {
     /// The device that packets leave by.
     pub fn device(&self) -> &str {
         match self {
-            Self::Tunnel { .. } => VXLAN,
+            Self::Tunnel { .. } | Self::Relay { .. } => VXLAN,
             Self::Direct { dev, .. } => dev,
         }
     }
@@ -519,6 +524,7 @@ impl std::fmt::Display for Op {
             Self::DelNexthop(id) => write!(f, "delete nexthop {id}"),
             Self::SetNexthop(id, nexthop) => match &nexthop.via {
                 Via::Tunnel { dst } => write!(f, "set nexthop {id} to VTEP {dst}"),
+                Via::Relay { dst } => write!(f, "set nexthop {id} to relay {dst}"),
                 Via::Direct { dev, gateway } => {
                     write!(f, "set nexthop {id} via {gateway} dev {dev}")
                 }

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use nix::libc::{NUD_PERMANENT, RTM_GETLINK, RTM_GETNEIGH};
 use weft_proto::Family;
 use weft_proto::attachment::Alias;
-use weft_proto::names::{RT_PROTOCOL, VNI, VXLAN, is_host_ifname};
+use weft_proto::names::{RELAY_VNI, RT_PROTOCOL, VNI, VXLAN, is_host_ifname};
 
 use super::apply::CHECKSUMS;
 use super::model::{HostFacts, Kind, Link, Mac, Nexthop, Observed, Via};
@@ -247,7 +247,8 @@ pub fn parse_nexthop(payload: &[u8], names: &BTreeMap<u32, &str>) -> Option<Next
             if dst.is_ipv6() && flags & CHECKSUMS == 0 {
                 return None;
             }
-            Via::Tunnel { dst }
+            let relayed = attr(encap, 1) == Some(&u64::from(RELAY_VNI).to_be_bytes());
+            if relayed { Via::Relay { dst } } else { Via::Tunnel { dst } }
         }
         Some(_) => return None,
         None => Via::Direct { dev: dev.to_owned(), gateway },

@@ -1,8 +1,8 @@
 //! What peers add to what should be there, and what a few of them change of it.
 //!
 //! No two peers share a neighbour, a nexthop object or a route, unless something
-//! is wrong: then [`Desired::contended`] is set, and who has what depends on all
-//! of them. As long as it is not, what one peer adds can be taken out or put in
+//! is wrong or one relays for another: then [`Desired::contended`] is set, and who has
+//! what depends on all of them. As long as it is not, what one peer adds can be taken out or put in
 //! with no regard to the others, which costs the same however many there are.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ use weft_host::collections::CollectTree;
 use weft_proto::Family;
 use weft_proto::api::Reason;
 use weft_proto::id::NodeId;
-use weft_proto::names::{BRIDGE, vxlan_gateway, vxlan_mac};
+use weft_proto::names::{BRIDGE, VXLAN, vxlan_gateway, vxlan_mac};
 
 use super::desired::{Desired, NodeFacts, condition, metric};
 use super::intent::PeerIntent;
@@ -61,7 +61,7 @@ pub(crate) fn add<'a>(
             }
             let family = Family::of_net(block);
             let mut via = via(peer.underlay, family, facts);
-            let gateway = vxlan_gateway(peer.underlay, family);
+            let mut gateway = vxlan_gateway(peer.underlay, family);
             if let Via::Tunnel { dst } = via {
                 let (dev, mac) = (device(facts.lightweight, dst), vxlan_mac(&node.0));
                 if !facts.lightweight {
@@ -73,6 +73,13 @@ pub(crate) fn add<'a>(
                     gateways.push(gateway);
                     out.contended |= out.neighs.insert((dev, gateway), mac).is_some();
                 }
+            }
+            // The peer keeps its own neighbour, so that to come back is one step for the kernel.
+            if let (Via::Tunnel { .. }, Some(relay)) = (&via, peer.relay) {
+                via = Via::Relay { dst: relay.underlay };
+                gateway = vxlan_gateway(relay.underlay, family);
+                out.neighs.insert((VXLAN, gateway), vxlan_mac(&relay.node.0));
+                out.contended = true;
             }
             // IPv4 blocks may go through an IPv6 gateway.
             let nexthop = Nexthop { family: Family::of(gateway), via };

@@ -26,6 +26,7 @@ use crate::records::ledger_heads::HeadCallback;
 use crate::transport::auth::ClusterKeys;
 use crate::transport::conn::{self, RequestError};
 use crate::transport::refusals::Refusal;
+use crate::transport::side_path::SidePath;
 use futures_util::future::BoxFuture;
 use weft_host::machine::now_ms;
 
@@ -187,6 +188,11 @@ impl MeshHandle {
         lock(&self.state.transport.pool).get(node).is_some()
     }
 
+    /// The second way for packets, to nodes that are not reached directly.
+    pub fn side_path(&self) -> &SidePath {
+        &self.state.transport.side_path
+    }
+
     /// From where a node's packets come, if it is connected.
     pub fn seen_at(&self, node: NodeId) -> Option<IpAddr> {
         lock(&self.state.transport.pool).get(node).map(|c| c.remote.ip())
@@ -223,6 +229,7 @@ impl MeshHandle {
         let others = view.members.values().filter(|m| m.record.node != self.state.own.me);
         others
             .map(|m| MemberStatus {
+                via: None,
                 id: m.record.node.to_string(),
                 name: m.record.name.clone(),
                 state: match m.liveness {

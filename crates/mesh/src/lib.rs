@@ -109,11 +109,12 @@ impl Mesh {
         let quic = tls::configs(&config.identity).map_err(|e| MeshError::Tls(e.to_string()))?;
         let socket = endpoint::udp(config.bind).map_err(bind)?;
         let local = socket.local_addr().map_err(bind)?;
+        let side_path = Arc::default();
         let endpoint = quinn::Endpoint::new(
             quic.endpoint,
             Some(quic.server),
             socket,
-            Arc::new(runtime::QuietRuntime),
+            Arc::new(runtime::QuietRuntime(Arc::clone(&side_path))),
         )
         .map_err(bind)?;
 
@@ -158,6 +159,7 @@ impl Mesh {
             transport: state::Transport {
                 conn_limit: config.conn_limit,
                 endpoint,
+                side_path,
                 client: quic.client,
                 keys: RwLock::new(keys),
                 pool: Mutex::default(),

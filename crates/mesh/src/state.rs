@@ -24,6 +24,7 @@ use crate::transport::disconnect_log::DisconnectLog;
 use crate::transport::pool::Pool;
 use crate::transport::pre_auth::PreAuthLimiter;
 use crate::transport::refusals::{Peer, Refusals};
+use crate::transport::side_path::SidePath;
 pub use weft_host::lock;
 use weft_host::rate_limit::LogSampler;
 
@@ -59,6 +60,7 @@ pub(crate) struct OwnNode {
 pub(crate) struct Transport {
     pub(crate) conn_limit: usize,
     pub(crate) endpoint: quinn::Endpoint,
+    pub(crate) side_path: Arc<SidePath>,
     pub(crate) client: quinn::ClientConfig,
     pub(crate) keys: RwLock<ClusterKeys>,
     pub(crate) pool: Mutex<Pool>,

@@ -99,6 +99,7 @@ reasons! {
         CniUnread,
         ConntrackFull,
         DataPath [LoggedWhenFound],
+        Detour [LoggedWhenFound],
         Exhausted [KeepsOut],
         ForeignLease,
         ForeignNexthop,

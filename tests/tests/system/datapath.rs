@@ -55,8 +55,8 @@ fn unblock(node: &Node) -> Result {
 }
 
 #[test]
-fn a_blocked_tunnel_is_named_on_both_sides() -> Result {
-    let mut cluster = Cluster::builder().start()?;
+fn without_detours_a_blocked_tunnel_is_named_on_both_sides() -> Result {
+    let mut cluster = Cluster::builder().env("DETOURS", "0").start()?;
     let pods = cluster.add_pods(1)?;
     let began = Instant::now();
     wait_well(&cluster, &[1, 2, 3], false)?;
@@ -98,7 +98,7 @@ fn a_blocked_tunnel_is_named_on_both_sides() -> Result {
     let well = start.elapsed();
     cluster.assert_reachable(&pods)?;
     record_fault(
-        "the port of the tunnel blocked between two nodes",
+        "the port of the tunnel blocked between two nodes, without detours",
         &format!("both say so after {}", took(named)),
         &format!("well {} after the port was open", took(well)),
     );

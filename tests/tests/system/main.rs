@@ -10,6 +10,7 @@ mod cluster_status;
 mod cni;
 mod container;
 mod datapath;
+mod detours;
 mod disks;
 mod disks_in_time;
 mod dual_stack;

@@ -361,6 +361,12 @@ impl Prober {
         self.peers.iter().map(|(node, entry)| (*node, entry.verdict()))
     }
 
+    /// Peers whose last probe, small or large, was lost.
+    pub fn losing(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let loses = |entry: &Entry| entry.small.losses > 0 || entry.large.losses > 0;
+        self.peers.iter().filter(move |(_, entry)| loses(entry)).map(|(node, _)| *node)
+    }
+
     /// What happened since the start.
     pub fn counters(&self) -> Counters {
         self.counters

@@ -14,14 +14,26 @@ const PER_SOURCE: u32 = 8;
 const IN_ALL: u32 = 2048;
 
 /// Decides about answers.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Echo {
+    per_source: u32,
     second: u64,
     given: u32,
     sources: HashMap<std::net::IpAddr, u32>,
 }
 
+impl Default for Echo {
+    fn default() -> Self {
+        Self::new(PER_SOURCE)
+    }
+}
+
 impl Echo {
+    /// With another limit for one address.
+    pub fn new(per_source: u32) -> Self {
+        Self { per_source, second: 0, given: 0, sources: HashMap::new() }
+    }
+
     /// May this one be answered? Counts it if so.
     pub fn allows(&mut self, now: Duration, from: SocketAddr, ranges: &[IpNet]) -> bool {
         // Only peers' probe sockets: nobody can be made to talk to something else.
@@ -38,7 +50,7 @@ impl Echo {
             return false;
         }
         let count = self.sources.entry(from.ip()).or_default();
-        if *count >= PER_SOURCE {
+        if *count >= self.per_source {
             return false;
         }
         *count += 1;

@@ -6,9 +6,32 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
 
 use nix::libc;
+use nix::sys::socket::{setsockopt, sockopt};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
-use weft_proto::names::PROBE_PORT;
+use weft_proto::names::{PROBE_PORT, PROBE_PRIORITY};
+
+/// Makes a socket fit for probes. `discovery` is a value of `IP_MTU_DISCOVER`, or of that for IPv6.
+pub(crate) fn prepare(socket: &UdpSocket, discovery: libc::c_int) -> io::Result<()> {
+    socket.set_nonblocking(true)?;
+    setsockopt(socket, sockopt::Priority, &PROBE_PRIORITY.cast_signed())?;
+    let (level, option) = match socket.local_addr()? {
+        SocketAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER),
+        SocketAddr::V6(_) => (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER),
+    };
+    // SAFETY: the descriptor is open while `socket` lives; the kernel reads
+    // `size_of::<c_int>()` bytes at the pointer, which is what is there.
+    let result = unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            level,
+            option,
+            std::ptr::from_ref(&discovery).cast(),
+            size_of::<libc::c_int>() as libc::socklen_t,
+        )
+    };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
 
 /// A socket for asks and answers.
 #[derive(Debug)]
@@ -23,30 +46,12 @@ impl ProbeSocket {
     /// Binds to an address of this node; fails until the bridge carries it.
     pub fn bind(address: IpAddr) -> io::Result<Self> {
         let socket = UdpSocket::bind((address, PROBE_PORT))?;
-        socket.set_nonblocking(true)?;
         // "Don't fragment" on every packet, and no smaller size learned from
         // ICMP either: what the probe is to find out must not be remembered away.
-        let (level, option, value) = match address {
-            IpAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_PROBE),
-            IpAddr::V6(_) => {
-                (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, libc::IPV6_PMTUDISC_PROBE)
-            }
-        };
-        let value: libc::c_int = value;
-        // SAFETY: the descriptor is open while `socket` lives; the kernel reads
-        // `size_of::<c_int>()` bytes at the pointer, which is what is there.
-        let result = unsafe {
-            libc::setsockopt(
-                socket.as_raw_fd(),
-                level,
-                option,
-                std::ptr::from_ref(&value).cast(),
-                size_of::<libc::c_int>() as libc::socklen_t,
-            )
-        };
-        if result != 0 {
-            return Err(io::Error::last_os_error());
-        }
+        prepare(
+            &socket,
+            if address.is_ipv4() { libc::IP_PMTUDISC_PROBE } else { libc::IPV6_PMTUDISC_PROBE },
+        )?;
         // SAFETY: the socket owns its descriptor, and neither changes nor closes
         // it before it is dropped.
         let socket = unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE)? };

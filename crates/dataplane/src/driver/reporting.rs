@@ -33,6 +33,7 @@ impl Driver {
         report.addresses = facts::addresses(&self.seen.observed.host).collect();
         report.lasting = facts::lasting(&self.seen.observed.host);
         report.cut_off = facts::cut_off(&self.seen.observed);
+        report.lightweight = self.config.lightweight;
         report.firewall.clone_from(&self.findings.firewall);
     }
 }

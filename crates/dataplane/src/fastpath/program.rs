@@ -319,6 +319,9 @@ pub(crate) fn learn(maps: Maps, side: Side, mark: u32) -> Vec<[u8; 8]> {
             .mov(R4, 0)
             .call(GET_TUNNEL_KEY)
             .jump(If::Not, R0, 0, "untold")
+            // Packets on a detour have another identifier than `take` would give them.
+            .load(B4, R1, R10, AT_TUNNEL)
+            .jump(If::Not, R1, VNI.cast_signed(), "ordinary")
             .load(B4, R1, R10, AT_TUNNEL + TUNNEL_TO)
             .jump(If::Equal, R1, 0, "ordinary")
             .store(B4, R10, AT_VALUE + VALUE_REMOTE, R1)

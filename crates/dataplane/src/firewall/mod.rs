@@ -6,5 +6,7 @@
 
 mod anti_spoofing;
 mod egress;
+mod relay;
 pub(crate) mod ruleset;
+pub(crate) mod traffic;
 pub(crate) mod transaction;

@@ -11,7 +11,7 @@ use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN, WIREGUARD};
 use crate::DataplaneConfig;
 use crate::desired::condition;
 use crate::fastpath::MARK;
-use crate::firewall::{anti_spoofing, egress};
+use crate::firewall::{anti_spoofing, egress, relay, traffic};
 use crate::intent::{Intent, PodIntent};
 use weft_netlink::UDP;
 use weft_netlink::codec::ip;
@@ -85,7 +85,7 @@ pub(crate) const SETS: &[SetSpec] = &[
     map("ports6_on", concat(&[IPV6, PROTO, PORT]), &[16, 4, 4], concat(&[IPV6, PORT]), 20),
 ];
 
-const fn set(name: &'static str, key_type: u32, fields: &'static [u32]) -> SetSpec {
+pub(super) const fn set(name: &'static str, key_type: u32, fields: &'static [u32]) -> SetSpec {
     SetSpec { name, key_type, fields, data_type: 0, data: 0 }
 }
 
@@ -123,6 +123,7 @@ const CHAINS: &[ChainSpec] = &[
     ("arriving", Some(("filter", 1, RAW))),
     ("forward", Some(("filter", 2, 0))),
     ("clamp", None),
+    ("relayed", None),
     // Where addresses are translated, chains see new connections only, and cost other packets
     // nothing.
     ("marked", Some(("nat", 4, 100 - 1))),
@@ -177,7 +178,7 @@ pub(crate) fn ruleset(wanted: Wanted<'_>) -> Ruleset {
         let chain = Chain { hook, rules: Vec::new() };
         out.table.chains.insert((*name).to_owned(), chain);
     }
-    for spec in SETS {
+    for spec in SETS.iter().chain(traffic::SETS) {
         let kind = SetType { key: spec.key(), data: spec.data };
         out.table.sets.insert(spec.name.to_owned(), kind);
     }
@@ -198,6 +199,10 @@ pub(crate) fn ruleset(wanted: Wanted<'_>) -> Ruleset {
     }
     if wanted.config.encryption != EncryptionMode::Off {
         encrypted_again(wanted.config.vxlan_port, &mut add);
+    }
+    if wanted.config.detours {
+        relay::rules(wanted.config.vxlan_port, &mut add);
+        traffic::rules(wanted.config.vxlan_port, wanted.underlay, &mut add);
     }
     filters(wanted, &mut add);
     if host_ports {
@@ -296,10 +301,10 @@ fn filters(wanted: Wanted<'_>, add: &mut Add<'_>) {
     // the node's own loopback services to pods or peers.
     let loopback = Rule::default().destination(net([127, 0, 0, 0], 8)).family(Family::V4);
     add("guard", loopback.iif_prefix(BRIDGE).verdict(DROP, None));
-    // What came through a tunnel ends here: while two nodes disagree about a
-    // block, packets must not circle.
-    let circle = Rule::default().iif_prefix(VXLAN).oif_prefix(VXLAN).verdict(DROP, None);
-    add("forward", circle);
+    // What came through a tunnel ends here, unless it is on a detour: while two nodes disagree about
+    // a block, packets must not circle.
+    let circle = Rule::default().iif_prefix(VXLAN).oif_prefix(VXLAN).lacks_mark(relay::RELAYED);
+    add("forward", circle.verdict(DROP, None));
     // Before the rule that ends the chain for SYNs and answers to them.
     egress::astray(wanted.ranges, add);
     if wanted.config.fast_path {

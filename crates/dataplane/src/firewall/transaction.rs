@@ -3,6 +3,7 @@
 use weft_proto::names::NFT_TABLE;
 
 use super::ruleset::{ElementKey, Elements, Ruleset, SETS, SetSpec, Table};
+use super::traffic;
 use weft_netlink::codec::{AF_BRIDGE, F_APPEND, F_CREATE, Writer, attr, be32, text};
 use weft_netlink::nft::batch::{
     Batch, DELSETELEM, DELTABLE, GETSET, NEWCHAIN, NEWRULE, NEWSET, NEWSETELEM, NEWTABLE, Pieces,
@@ -13,6 +14,9 @@ use weft_netlink::nft::types::SetType;
 use weft_netlink::socket::{Refused, Requests};
 
 const SET_MAP: u32 = 8;
+/// Its elements expire, and rules add them.
+const SET_TIMEOUT_EVAL: u32 = 0x10 | 0x20;
+
 /// What the kernel holds of ours.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ObservedRules {
@@ -29,8 +33,17 @@ pub(crate) fn replace(
     let mut batch = Batch::new(socket, NFT_TABLE);
     batch.remove_table();
     batch.add(NEWTABLE, F_CREATE, |_| {});
-    for (spec, id) in SETS.iter().zip(1..) {
-        batch.add(NEWSET, F_CREATE, |w| new_set(w, spec, id));
+    let mut ids = 1..;
+    for (spec, id) in SETS.iter().zip(&mut ids) {
+        let flags = if spec.data > 0 { SET_MAP } else { 0 };
+        batch.add(NEWSET, F_CREATE, |w| new_set(w, spec, id, flags));
+    }
+    for (spec, id) in traffic::SETS.iter().zip(ids) {
+        batch.add(NEWSET, F_CREATE, |w| {
+            new_set(w, spec, id, SET_TIMEOUT_EVAL);
+            w.nest(9, |w| w.attr_be32(1, traffic::CAPACITY));
+            w.attr(11, &(traffic::EXPIRY.as_secs() * 1000).to_be_bytes());
+        });
     }
     for (name, chain) in &ruleset.table.chains {
         batch.add(NEWCHAIN, F_CREATE, |w| new_chain(w, name, chain.hook.as_ref()));
@@ -97,9 +110,9 @@ fn put_elements<'e>(
 }
 
 /// The kernel wants an `id` to find a set within its own transaction.
-fn new_set(w: &mut Writer, spec: &SetSpec, id: u32) {
+fn new_set(w: &mut Writer, spec: &SetSpec, id: u32, flags: u32) {
     w.attr_str(2, spec.name);
-    w.attr_be32(3, if spec.data > 0 { SET_MAP } else { 0 });
+    w.attr_be32(3, flags);
     w.attr_be32(4, spec.key_type);
     w.attr_be32(5, spec.key());
     if spec.data > 0 {

@@ -56,6 +56,7 @@ impl Fabric {
             let peer = PeerIntent {
                 underlay: format!("192.0.2.{m}").parse().unwrap(),
                 blocks: vec![format!("10.32.{m}.0/24").parse().unwrap()],
+                relay: None,
             };
             (NodeId([m; 16]), peer)
         });

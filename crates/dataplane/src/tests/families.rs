@@ -60,6 +60,7 @@ impl Pair {
                 format!("10.32.{other}.0/24").parse().unwrap(),
                 format!("fd00:77::{other}:0/112").parse().unwrap(),
             ],
+            relay: None,
         };
         let mut intent = Intent {
             ranges: vec!["10.32.0.0/12".parse().unwrap(), "fd00:77::/48".parse().unwrap()],
@@ -150,6 +151,7 @@ fn ipv4_alone_over_ipv6() {
     let peer = PeerIntent {
         underlay: "fd00:99::2".parse().unwrap(),
         blocks: vec!["10.32.2.0/24".parse().unwrap()],
+        relay: None,
     };
     let intent = Intent {
         ranges: vec!["10.32.0.0/12".parse().unwrap()],

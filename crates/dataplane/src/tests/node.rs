@@ -25,6 +25,7 @@ pub(crate) fn intent() -> Intent {
                 format!("10.32.{n}.0/26").parse().unwrap(),
                 format!("fd00:32::{n}:0/112").parse().unwrap(),
             ],
+            relay: None,
         };
         (NodeId([n; 16]), peer)
     };
@@ -404,6 +405,7 @@ fn scale() {
                         .parse()
                         .unwrap(),
                 ],
+                relay: None,
             };
             (NodeId(id), peer)
         })

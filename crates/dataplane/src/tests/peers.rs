@@ -46,7 +46,7 @@ fn sound(number: u8, address: u8, blocks: &[u8]) -> PeerIntent {
         0..4 => v4_block(number * 4 + n, 26),
         n => v6_block(number * 4 + n - 4),
     };
-    PeerIntent { underlay, blocks: blocks.iter().map(block).collect() }
+    PeerIntent { underlay, blocks: blocks.iter().map(block).collect(), relay: None }
 }
 
 /// A peer that may want what another has, what a pod has, or what is nobody's.
@@ -67,7 +67,7 @@ fn odd(number: u8, address: u8, blocks: &[u8]) -> PeerIntent {
         6 => "10.32.1.7/26".parse().unwrap(),
         n => v6_block(*n),
     };
-    PeerIntent { underlay, blocks: blocks.iter().map(block).collect() }
+    PeerIntent { underlay, blocks: blocks.iter().map(block).collect(), relay: None }
 }
 
 /// Number, whether it is odd, and address and blocks; none when it goes.
@@ -210,6 +210,7 @@ fn the_kernel_holds_what_it_would_after_a_start() {
     let peer = |underlay: &str, blocks: &[&str]| PeerIntent {
         underlay: underlay.parse().unwrap(),
         blocks: blocks.iter().map(|block| block.parse().unwrap()).collect(),
+        relay: None,
     };
     let ns = node("few");
     let handle = ns.start(config());

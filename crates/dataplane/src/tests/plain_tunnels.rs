@@ -31,6 +31,7 @@ fn a_restart_adopts_what_leads_to_other_nodes() {
     let six = PeerIntent {
         underlay: "2001:db8::4".parse().unwrap(),
         blocks: vec!["10.32.4.0/26".parse().unwrap(), "fd00:32::4:0/112".parse().unwrap()],
+        relay: None,
     };
     Arc::make_mut(&mut all.peers).insert(NodeId([4; 16]), six);
     let handle = start(&ns, false);
@@ -81,6 +82,7 @@ fn another_kind_of_tunnels_takes_the_place_of_the_first() {
     let six = PeerIntent {
         underlay: "2001:db8::4".parse().unwrap(),
         blocks: vec!["10.32.4.0/26".parse().unwrap()],
+        relay: None,
     };
     Arc::make_mut(&mut all.peers).insert(NodeId([4; 16]), six);
     for lightweight in [true, false, true, false] {

@@ -62,8 +62,7 @@ prop_compose! {
                     50.. => Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, host.into()).into(),
                     _ => Ipv4Addr::new(192, 0, 2, host).into(),
                 },
-                blocks: blocks.into_iter().map(net).collect(),
-            })).collect::<BTreeMap<_, _>>().into(),
+                blocks: blocks.into_iter().map(net).collect(), relay: None })).collect::<BTreeMap<_, _>>().into(),
             pods: pods.into_iter().map(|(id, n)| (
                 AttachmentKey { container_id: format!("c{id}"), ifname: "eth0".into() },
                 PodIntent {
@@ -202,6 +201,7 @@ fn a_peer_cannot_take_what_is_not_of_the_network() {
     let peer = PeerIntent {
         underlay: "192.0.2.7".parse().unwrap(),
         blocks: vec!["0.0.0.0/0".parse().unwrap(), "192.0.2.0/24".parse().unwrap()],
+        relay: None,
     };
     let intent = Intent {
         ranges: vec!["10.32.0.0/12".parse().unwrap()],
@@ -429,6 +429,7 @@ fn a_device_keeps_its_neighbours_when_the_mtu_changes() {
     let peer = PeerIntent {
         underlay: "192.0.2.7".parse().unwrap(),
         blocks: vec!["10.32.2.0/26".parse().unwrap()],
+        relay: None,
     };
     let intent = Intent {
         ranges: vec!["10.32.0.0/12".parse().unwrap()],

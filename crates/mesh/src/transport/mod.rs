@@ -10,5 +10,6 @@ pub mod pool;
 pub(crate) mod pre_auth;
 pub(crate) mod refusals;
 pub(crate) mod runtime;
+pub mod side_path;
 pub(crate) mod stream;
 pub mod tls;

@@ -8,7 +8,7 @@
 #![allow(unsafe_code, reason = "AsyncFd has no safe way")]
 
 use std::io::{self, IoSliceMut};
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,12 +21,14 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::time::{Sleep, sleep, sleep_until};
 
+use super::side_path::SidePath;
+
 /// If there is no room to send, which hardly ever happens, it is tried again after this.
 const AGAIN: Duration = Duration::from_millis(2);
 
 /// See the module.
-#[derive(Debug)]
-pub(crate) struct QuietRuntime;
+#[derive(Debug, Default)]
+pub(crate) struct QuietRuntime(pub(crate) Arc<SidePath>);
 
 impl Runtime for QuietRuntime {
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
@@ -38,7 +40,7 @@ impl Runtime for QuietRuntime {
     }
 
     fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-        Ok(Arc::new(Socket::new(socket)?))
+        Ok(Arc::new(Socket::new(socket, Arc::clone(&self.0))?))
     }
 
     fn now(&self) -> Instant {
@@ -66,15 +68,19 @@ struct Socket {
     io: AsyncFd<UdpSocket>,
     /// There was no room for the last packet.
     is_full: AtomicBool,
+    side_path: Arc<SidePath>,
+    /// It has addresses of IPv4 in the form of IPv6.
+    is_ipv6: bool,
 }
 
 impl Socket {
-    fn new(socket: UdpSocket) -> io::Result<Self> {
+    fn new(socket: UdpSocket, side_path: Arc<SidePath>) -> io::Result<Self> {
+        let is_ipv6 = socket.local_addr()?.is_ipv6();
         let state = UdpSocketState::new((&socket).into())?;
         // SAFETY: the socket owns its descriptor, and neither changes nor closes it before it is
         // dropped.
         let io = unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE)? };
-        Ok(Self { state, io, is_full: AtomicBool::new(false) })
+        Ok(Self { state, io, is_full: AtomicBool::new(false), side_path, is_ipv6 })
     }
 }
 
@@ -87,6 +93,10 @@ impl AsyncUdpSocket for Socket {
         // It fails only for want of room.
         let result = self.state.send(self.io.get_ref().into(), transmit);
         self.is_full.store(result.is_err(), Ordering::Relaxed);
+        let length = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
+        for packet in transmit.contents.chunks(length) {
+            self.side_path.send(transmit.destination, packet);
+        }
         result
     }
 
@@ -96,6 +106,15 @@ impl AsyncUdpSocket for Socket {
         buffers: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
+        if let Some((mut addr, packet)) = self.side_path.receive(context.waker()) {
+            if let (IpAddr::V4(ip), true) = (addr.ip(), self.is_ipv6) {
+                addr.set_ip(ip.to_ipv6_mapped().into());
+            }
+            let len = packet.len().min(buffers[0].len());
+            buffers[0][..len].copy_from_slice(&packet[..len]);
+            meta[0] = RecvMeta { addr, len, stride: len.max(1), ..RecvMeta::default() };
+            return Poll::Ready(Ok(1));
+        }
         loop {
             let mut packets = ready!(self.io.poll_read_ready(context))?;
             // Only "nothing is left" makes it wait. Any other error is of a packet that was sent
@@ -151,7 +170,7 @@ mod tests {
     const PATIENCE: Duration = Duration::from_secs(10);
 
     fn socket() -> Arc<Socket> {
-        Arc::new(Socket::new(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap())
+        Arc::new(Socket::new(UdpSocket::bind("127.0.0.1:0").unwrap(), Arc::default()).unwrap())
     }
 
     fn send(from: &Socket, to: &Socket, contents: &[u8]) {
@@ -189,6 +208,17 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn what_goes_by_the_side_path_arrives_as_well() {
+        let (here, there, nowhere) = (socket(), socket(), socket());
+        let (from, other_end) = (here.local_addr().unwrap(), Arc::clone(&there.side_path));
+        here.side_path.attach(Box::new(move |_, packet| other_end.deliver(from, packet)));
+        let (packets, ()) =
+            tokio::join!(receive(&there), async { send(&here, &nowhere, b"round") });
+        assert_eq!(packets, [b"round"]);
+        assert_eq!(receive(&nowhere).await, [b"round"], "it goes the direct way, too");
+    }
+
+    #[tokio::test]
     async fn who_finds_no_room_tries_again() {
         let (here, there) = (socket(), socket());
         let mut room = Arc::clone(&here).create_io_poller();
@@ -211,7 +241,7 @@ mod tests {
     async fn a_timer_is_due_when_it_was_set_to_last() {
         let start = tokio::time::Instant::now();
         let at = |seconds| (start + Duration::from_secs(seconds)).into_std();
-        let mut timer = QuietRuntime.new_timer(at(1));
+        let mut timer = QuietRuntime::default().new_timer(at(1));
         for (set, due) in [([3, 2], 2), ([9, 4], 4), ([5, 8], 8)] {
             set.iter().for_each(|seconds| timer.as_mut().reset(at(*seconds)));
             poll_fn(|context| timer.as_mut().poll(context)).await;

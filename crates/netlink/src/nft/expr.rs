@@ -21,7 +21,7 @@ use crate::codec::Writer;
 /// First 4-byte register.
 pub const REG: u32 = 8;
 
-const META_MARK: u32 = 3;
+pub(super) const META_MARK: u32 = 3;
 const META_IIFNAME: u32 = 6;
 const META_OIFNAME: u32 = 7;
 const META_NFPROTO: u32 = 15;
@@ -37,7 +37,7 @@ const UNTRACKED: u32 = 1 << 6;
 pub(super) const BASE_NETWORK: u32 = 1;
 pub(super) const BASE_TRANSPORT: u32 = 2;
 const SOURCE: u32 = 1;
-const DESTINATION: u32 = 2;
+pub(super) const DESTINATION: u32 = 2;
 const RTN_LOCAL: u32 = 2;
 const EQ: u32 = 0;
 const NEQ: u32 = 1;

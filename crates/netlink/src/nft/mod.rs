@@ -5,4 +5,5 @@ pub mod expr;
 pub mod fib;
 pub mod nat;
 pub mod ndp;
+pub mod tunnel;
 pub mod types;

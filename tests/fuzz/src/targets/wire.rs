@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use weft_agent::nodes::detour;
 use weft_agent::nodes::probe::{Packet, SMALLEST, udp_payload};
 use weft_proto::frame::{Frame, FrameError, HEADER, Header, MAX_PAYLOAD, Message};
 use weft_proto::wire::KINDS;
@@ -92,11 +93,22 @@ pub(super) fn message(bytes: &[u8]) {
 }
 
 pub(super) fn probes() -> Vec<Vec<u8>> {
-    vec![Packet::Request(7).encode(64), Packet::Answer(u64::MAX).encode(64)]
+    let from = weft_proto::id::NodeId([1; 16]);
+    let request = detour::Message::Request { from, via: Some(from), nonce: 7, trial: true };
+    let mesh = detour::Message::Mesh { from, ipv6: false, packet: b"quic" };
+    vec![
+        Packet::Request(7).encode(64),
+        Packet::Answer(u64::MAX).encode(64),
+        request.encode(),
+        mesh.encode(),
+    ]
 }
 
 /// A probe of the data path.
 pub(super) fn probe(bytes: &[u8]) {
+    if let Some(message) = detour::Message::decode(bytes) {
+        assert_eq!(detour::Message::decode(&message.encode()), Some(message));
+    }
     if let Some(packet) = Packet::decode(bytes) {
         let again = packet.encode(bytes.len());
         assert_eq!(Packet::decode(&again), Some(packet));

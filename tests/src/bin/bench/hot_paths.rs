@@ -103,7 +103,7 @@ fn plan_quiet(count: u32) -> Result<()> {
     let peer = |n: u32| {
         let underlay = IpAddr::from(Ipv4Addr::from(0x0a00_0100 + n));
         let blocks = vec![net(0x0a20_0000 + (n + 2) * 64, 26)?];
-        Ok((node(n), PeerIntent { underlay, blocks }))
+        Ok((node(n), PeerIntent { underlay, blocks, relay: None }))
     };
     let pod = |n: u32| {
         let address = IpAddr::from(Ipv4Addr::from(0x0a20_0002 + n));

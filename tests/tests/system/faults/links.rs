@@ -102,7 +102,7 @@ fn a_cut_in_one_direction() -> Result {
     let start = Instant::now();
     wait_until("node 1 or 2 to say so", PATIENCE, || {
         for (node, other) in [(1, "n2"), (2, "n1")] {
-            for reason in [&Reason::DataPath, &Reason::PeerDead] {
+            for reason in [&Reason::Detour, &Reason::DataPath, &Reason::PeerDead] {
                 let said = found(&cluster.node(node).status()?, reason);
                 if said.is_some_and(|c| c.message.contains(other)) {
                     return Ok(true);
@@ -112,7 +112,8 @@ fn a_cut_in_one_direction() -> Result {
         Ok(false)
     })?;
     let named = start.elapsed();
-    // All three still get new blocks, and who is not cut off is reached.
+    wait_reachable(&cluster, &pods)?;
+    // All three still get new blocks.
     for number in 1..=3 {
         pods.extend(until_new_block(cluster.node(number))?);
     }

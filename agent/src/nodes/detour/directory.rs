@@ -1,0 +1,107 @@
+//! Where the other nodes are, as far as packets on a chosen path need it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use weft_dataplane::Traffic;
+use weft_dataplane::intent::PeerIntent;
+use weft_dataplane::wireguard::Told;
+use weft_mesh::net::MeshView;
+use weft_proto::id::NodeId;
+use weft_proto::wire::v1::NodeRecord;
+
+use super::paths::{Members, Paths};
+use super::trial::Via;
+use super::wire::Envelope;
+use crate::daemon::App;
+use weft_host::lock;
+use weft_mesh::net::PeerNet;
+
+/// A snapshot, which is cheap to take in a cluster of any size.
+#[derive(Default)]
+pub(super) struct Directory {
+    pub(super) me: NodeId,
+    /// This node's overlay addresses.
+    own: Vec<IpAddr>,
+    mtu: u32,
+    view: Arc<MeshView>,
+    peers: Arc<BTreeMap<NodeId, PeerIntent>>,
+    encryption: Option<Arc<Told>>,
+}
+
+impl Directory {
+    pub(super) fn of(app: &App) -> Self {
+        let peers = Arc::clone(&lock(&app.overlay.routes).peers);
+        Self {
+            me: app.me,
+            own: app.own_addresses(),
+            mtu: app.dataplane.mtu(),
+            view: app.mesh.view(),
+            peers,
+            encryption: app.encrypting.told(),
+        }
+    }
+
+    fn record(&self, node: NodeId) -> Option<&NodeRecord> {
+        self.view.members.get(&node).map(|member| &*member.record)
+    }
+
+    /// The headers of what goes to a peer on a path, and the address of the first hop.
+    pub(super) fn envelope(&self, to: NodeId, via: Via) -> Option<(Envelope, IpAddr)> {
+        let own = |theirs: &IpAddr| self.own.iter().find(|own| own.is_ipv4() == theirs.is_ipv4());
+        let mut theirs = self.record(to)?.overlay.iter();
+        let addresses = theirs.find_map(|theirs| Some((*own(theirs)?, *theirs)))?;
+        let next = via.unwrap_or(to);
+        let envelope = Envelope { from: self.me, next, relayed: via.is_some(), addresses };
+        Some((envelope, self.peers.get(&next)?.underlay))
+    }
+
+    /// The largest packet that both nodes send.
+    pub(super) fn mtu(&self, node: NodeId) -> u32 {
+        let theirs = self.record(node).map(|record| record.mtu).filter(|mtu| *mtu > 0);
+        theirs.map_or(self.mtu, |theirs| theirs.min(self.mtu))
+    }
+
+    /// The address is that node's own in the overlay.
+    pub(super) fn is_of(&self, node: NodeId, address: IpAddr) -> bool {
+        self.record(node).is_some_and(|record| record.overlay.contains(&address))
+    }
+
+    /// Where a node's agent listens.
+    pub(super) fn mesh_addresses(&self, node: NodeId) -> impl Iterator<Item = SocketAddr> {
+        self.record(node).into_iter().flat_map(|record| {
+            record.underlay.iter().map(|address| SocketAddr::new(*address, record.mesh_port))
+        })
+    }
+
+    /// Peers whose first hop has got packets, and those of them where nothing has come from it.
+    pub(super) fn busy(&self, traffic: &Traffic, paths: &Paths) -> (BTreeSet<NodeId>, Vec<NodeId>) {
+        let (mut busy, mut silent) = (BTreeSet::new(), Vec::new());
+        if traffic.sent.is_empty() {
+            return (busy, silent);
+        }
+        for (node, peer) in self.peers.iter() {
+            let next = paths.via(*node).and_then(|relay| self.peers.get(&relay)).unwrap_or(peer);
+            if traffic.sent.contains(&next.underlay) {
+                busy.insert(*node);
+                silent.extend((!traffic.received.contains(&next.underlay)).then_some(*node));
+            }
+        }
+        (busy, silent)
+    }
+}
+
+impl Members for Directory {
+    fn is_alive(&self, node: NodeId) -> bool {
+        self.view.is_alive(node) && self.peers.contains_key(&node)
+    }
+
+    fn relays(&self) -> Vec<NodeId> {
+        // Who encrypts at all takes no detour in the clear.
+        let encrypted =
+            self.encryption.as_ref().map(|told| &told.live).filter(|live| !live.is_empty());
+        let fits = |node: &NodeId| encrypted.is_none_or(|live| live.contains(node));
+        self.peers.keys().copied().filter(|node| self.view.is_alive(*node) && fits(node)).collect()
+    }
+}

@@ -1,0 +1,239 @@
+//! Runs [`Paths`]: the clock, the kernel's traffic, sockets, routes.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use tokio::sync::{Notify, watch};
+use weft_dataplane::{Traffic, TrafficReader};
+use weft_host::collections::CollectTree;
+use weft_host::{aligned_timer, lock, machine};
+use weft_mesh::net::PeerNet;
+use weft_proto::id::NodeId;
+use weft_proto::names::PROBE_PORT;
+
+use super::directory::Directory;
+use super::paths::{Paths, Probe, ROUND};
+use super::routes::Detours;
+use super::socket::TunnelSocket;
+use super::trial::Via;
+use super::wire::Message;
+use crate::daemon::App;
+use crate::nodes::probe::{Echo, udp_payload};
+
+/// Answers to one node within a second: in a trial it asks twenty times on each of five paths.
+const ANSWERS: u32 = 128;
+
+/// What the task shares with the socket of probes and with the mesh.
+pub(crate) struct Detouring {
+    state: Mutex<State>,
+    /// There is a new suspect, or a new time for the next step.
+    changed: Notify,
+}
+
+struct State {
+    paths: Paths,
+    directory: Directory,
+    socket: TunnelSocket,
+    vxlan_port: u16,
+    echo: Echo,
+    /// Addresses of the mesh of peers on a detour.
+    mesh: BTreeMap<SocketAddr, NodeId>,
+    sent: u64,
+}
+
+impl State {
+    /// What cannot be sent is lost, as it would be on the way.
+    fn send(&mut self, to: NodeId, via: Via, message: Message<'_>, large: bool) {
+        let Some((envelope, next)) = self.directory.envelope(to, via) else { return };
+        let mut content = message.encode();
+        if large {
+            let full = udp_payload(envelope.addresses.1, self.directory.mtu(to));
+            content.resize(full.max(content.len()), 0);
+        }
+        if let Some(bytes) = envelope.wrap(&content) {
+            let _ = self.socket.send(&bytes, SocketAddr::new(next, self.vxlan_port));
+        }
+    }
+
+    fn note_mesh_addresses(&mut self) {
+        let addresses = |node: &NodeId| {
+            let node = *node;
+            self.directory.mesh_addresses(node).map(move |address| (address, node))
+        };
+        self.mesh = self.paths.detours().keys().flat_map(addresses).collect_tree();
+    }
+}
+
+impl Detouring {
+    pub(crate) fn new(detours: &Detours, vxlan_port: u16) -> Arc<Self> {
+        let state = State {
+            paths: Paths::new(detours.relays().collect_tree()),
+            directory: Directory::default(),
+            socket: TunnelSocket::default(),
+            vxlan_port,
+            echo: Echo::new(ANSWERS),
+            mesh: BTreeMap::new(),
+            sent: 0,
+        };
+        Arc::new(Self { state: Mutex::new(state), changed: Notify::new() })
+    }
+
+    /// Probes sent since the start.
+    pub(crate) fn sent(&self) -> u64 {
+        lock(&self.state).sent
+    }
+
+    /// Sends a copy of a packet of the mesh on the detour to its node, if there is one.
+    fn carry(&self, to: SocketAddr, packet: &[u8]) {
+        let mut state = lock(&self.state);
+        if let Some(node) = state.mesh.get(&to).copied() {
+            let (from, via) = (state.directory.me, state.paths.via(node));
+            state.send(node, via, Message::Mesh { from, ipv6: to.is_ipv6(), packet }, false);
+        }
+    }
+}
+
+/// Takes what has come to the socket of probes; false if it is refused.
+pub(crate) fn receive(app: &App, source: SocketAddr, message: Message<'_>) -> bool {
+    let (shared, now) = (&app.overlay.detouring, app.life.started.elapsed());
+    let ledger = app.consensus.ledger();
+    let mut state = lock(&shared.state);
+    let is_from = |node| source.port() == PROBE_PORT && state.directory.is_of(node, source.ip());
+    match message {
+        // Without an answer nobody takes a detour to a node that would not take one back.
+        Message::Request { via: Some(_), .. } if !app.takes_detours() => false,
+        Message::Request { from, via, nonce, trial } => {
+            if !is_from(from) || !state.echo.allows(now, source, ledger.ranges()) {
+                return false;
+            }
+            state.send(from, via, Message::Answer(nonce), false);
+            if trial && via.is_some() {
+                state.paths.suspect(from, via);
+                shared.changed.notify_one();
+            }
+            true
+        }
+        Message::Answer(nonce) => {
+            // Else the task would wake up for the deadline of this probe.
+            shared.changed.notify_one();
+            state.paths.answer(now, nonce)
+        }
+        Message::Mesh { from, ipv6, packet } => {
+            let address = state.directory.mesh_addresses(from).find(|it| it.is_ipv6() == ipv6);
+            let Some(address) = address.filter(|_| is_from(from)) else { return false };
+            drop(state);
+            app.mesh.side_path().deliver(address, packet);
+            true
+        }
+    }
+}
+
+/// Keeps a path to every peer, for ever.
+pub(crate) async fn run(app: Arc<App>) {
+    let shared = Arc::clone(&app.overlay.detouring);
+    app.mesh.side_path().attach(Box::new(move |to, packet| shared.carry(to, packet)));
+    let (to_disk, changes) = watch::channel(Detours::default());
+    tokio::join!(steer(&app, &to_disk), store(&app, changes));
+}
+
+async fn steer(app: &App, to_disk: &watch::Sender<Detours>) {
+    let shared = &app.overlay.detouring;
+    let (mut reader, mut next_round) = (None, Instant::now());
+    loop {
+        if Instant::now() >= next_round {
+            let busy = round(app, &mut reader);
+            next_round = aligned_timer::next(if busy { ROUND } else { 2 * ROUND });
+        }
+        let (next_step, relays) = step(app);
+        if let Some(detours) = app.route_by(&relays) {
+            lock(&shared.state).note_mesh_addresses();
+            to_disk.send_replace(detours);
+        }
+        let wake = next_step.map_or(next_round, |at| next_round.min(app.life.started + at));
+        let _ = tokio::time::timeout_at(wake.into(), shared.changed.notified()).await;
+    }
+}
+
+/// Looks at the cluster and at the traffic; true if there is some.
+fn round(app: &App, reader: &mut Option<TrafficReader>) -> bool {
+    let (directory, enabled) = (Directory::of(app), app.takes_detours());
+    let traffic = if enabled { read(reader, app) } else { Traffic::default() };
+    let losing = if enabled { app.losing_peers() } else { Vec::new() };
+    let ledger = app.consensus.ledger();
+    let mut state = lock(&app.overlay.detouring.state);
+    state.directory = directory;
+    let State { paths, directory, .. } = &mut *state;
+    // A ledger that is not read yet has no members.
+    let is_member = |node| ledger.cluster().is_none() || ledger.member(node).is_some();
+    paths.retain(|node| enabled && is_member(node));
+    let (busy, silent) = directory.busy(&traffic, paths);
+    paths.round(app.life.started.elapsed(), &busy, directory, &mut rand::rng());
+    silent.into_iter().chain(losing).for_each(|node| paths.suspect(node, None));
+    state.note_mesh_addresses();
+    !busy.is_empty()
+}
+
+/// Without it a path that fails is found later, by the probes that all paths get.
+fn read(reader: &mut Option<TrafficReader>, app: &App) -> Traffic {
+    if reader.is_none() {
+        *reader = TrafficReader::open().ok();
+    }
+    let traffic = reader.as_mut().map(|reader| reader.read(&app.overlay.underlay));
+    traffic.and_then(Result::ok).unwrap_or_default()
+}
+
+/// Sends what is due. Returns when the next is, and the relay of each peer that has one.
+fn step(app: &App) -> (Option<Duration>, BTreeMap<NodeId, NodeId>) {
+    let mut state = lock(&app.overlay.detouring.state);
+    let State { paths, directory, .. } = &mut *state;
+    let probes = paths.step(app.life.started.elapsed(), directory, &mut rand::rng());
+    for Probe { to, via, nonce, large, trial } in probes {
+        state.sent += 1;
+        state.send(to, via, Message::Request { from: app.me, via, nonce, trial }, large);
+    }
+    (state.paths.next_step(), state.paths.detours().clone())
+}
+
+/// A slow disk must not hold up the probes.
+async fn store(app: &App, mut changes: watch::Receiver<Detours>) {
+    while changes.changed().await.is_ok() {
+        let (detours, dir) = (changes.borrow_and_update().clone(), app.config.state_dir.clone());
+        if let Ok(Err(error)) = machine::blocking(move || detours.store(&dir)).await {
+            tracing::warn!("detours are not stored, so a restart would interrupt them: {error}");
+        }
+        tokio::time::sleep(ROUND).await;
+    }
+}
+
+impl App {
+    fn takes_detours(&self) -> bool {
+        self.config.detours && self.dataplane.takes_detours()
+    }
+
+    /// Hands these relays to the data plane; the detours, if they have changed.
+    fn route_by(&self, relays: &BTreeMap<NodeId, NodeId>) -> Option<Detours> {
+        let mut routes = lock(&self.overlay.routes);
+        if routes.detours.relays().eq(relays.iter().map(|(node, via)| (*node, *via))) {
+            return None;
+        }
+        let changed = routes.detours.update(relays, machine::now_ms());
+        let detours = routes.detours.clone();
+        detours.apply(Arc::make_mut(&mut routes.peers));
+        drop(routes);
+        self.publish();
+        let view = self.mesh.view();
+        for node in &changed {
+            let peer = view.name_of(*node);
+            match detours.via(*node).map(|relay| view.name_of(relay)) {
+                Some(via) => {
+                    tracing::warn!(%peer, %via, "its tunnel loses packets: they take a detour")
+                }
+                None => tracing::info!(%peer, "its packets go through the direct tunnel again"),
+            }
+        }
+        self.probe_soon(changed.into_iter());
+        Some(detours)
+    }
+}

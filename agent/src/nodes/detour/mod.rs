@@ -1,0 +1,25 @@
+//! A way round a tunnel that fails: through a third node, whose kernel relays the packets.
+//!
+//! ```text
+//! tunnels in use ─► Paths ─► probes on the path in use ─► one is lost ─► Trial of other paths
+//!                     └────────────────── relay of each peer ◄──────────────┘
+//!                                           ├─► routes
+//!                                           └─► copies of the mesh's packets
+//! ```
+//! [`Paths`] and its trials are pure. `docs/design/detours.md` has the reasons.
+
+mod directory;
+mod driver;
+mod paths;
+mod routes;
+mod socket;
+#[cfg(test)]
+mod tests;
+mod trial;
+mod wire;
+
+pub(crate) use driver::{Detouring, receive, run};
+pub use paths::{Members, Paths, Probe, ROUND};
+pub(crate) use routes::Detours;
+pub use trial::Via;
+pub use wire::Message;

@@ -1,0 +1,325 @@
+//! Clusters of [`Paths`] on a network in memory, whose nodes relay as the kernel's rules do.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use weft_proto::id::NodeId;
+
+use super::*;
+
+const TICK: Duration = Duration::from_millis(25);
+
+fn id(n: usize) -> NodeId {
+    NodeId((n as u128).to_be_bytes())
+}
+
+fn index(node: NodeId) -> usize {
+    u128::from_be_bytes(node.0) as usize
+}
+
+fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+/// What is wrong with one direction of a tunnel.
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    Cut,
+    Narrow,
+    Loses(f64),
+    Slow(Duration),
+}
+
+struct All(usize, usize);
+
+impl Members for All {
+    fn is_alive(&self, _: NodeId) -> bool {
+        true
+    }
+
+    fn relays(&self) -> Vec<NodeId> {
+        (0..self.0).filter(|n| *n != self.1).map(id).collect()
+    }
+}
+
+struct World {
+    now: Duration,
+    nodes: Vec<Paths>,
+    /// To whom each node has traffic.
+    busy: Vec<BTreeSet<NodeId>>,
+    faults: BTreeMap<(usize, usize), Fault>,
+    /// Nodes whose agent answers nothing.
+    stopped: BTreeSet<usize>,
+    answers: BTreeSet<(Duration, usize, u64)>,
+    rng: StdRng,
+    sent: usize,
+    changes: usize,
+}
+
+impl World {
+    /// Everybody talks to everybody.
+    fn new(nodes: usize, seed: u64) -> Self {
+        let others = |me| (0..nodes).filter(|n| *n != me).map(id).collect();
+        Self {
+            now: Duration::ZERO,
+            nodes: (0..nodes).map(|_| Paths::default()).collect(),
+            busy: (0..nodes).map(others).collect(),
+            faults: BTreeMap::new(),
+            stopped: BTreeSet::new(),
+            answers: BTreeSet::new(),
+            rng: StdRng::seed_from_u64(seed),
+            sent: 0,
+            changes: 0,
+        }
+    }
+
+    fn break_both(&mut self, a: usize, b: usize, fault: Fault) {
+        self.faults.extend([((a, b), fault), ((b, a), fault)]);
+    }
+
+    /// The tunnels of a path. A relay passes nothing on to another relay.
+    fn hops(&self, from: usize, via: Via, to: usize) -> Option<Vec<(usize, usize)>> {
+        match via.map(index) {
+            None => Some(vec![(from, to)]),
+            Some(relay) if self.nodes[relay].via(id(to)).is_some() => None,
+            Some(relay) => Some(vec![(from, relay), (relay, to)]),
+        }
+    }
+
+    /// How long a packet takes, if it arrives.
+    fn carry(&mut self, from: usize, via: Via, to: usize, large: bool) -> Option<Duration> {
+        let mut time = Duration::ZERO;
+        for hop in self.hops(from, via, to)? {
+            match self.faults.get(&hop) {
+                Some(Fault::Cut) => return None,
+                Some(Fault::Narrow) if large => return None,
+                Some(Fault::Loses(share)) if self.rng.random_bool(*share) => return None,
+                Some(Fault::Slow(more)) => time += *more,
+                _ => {}
+            }
+        }
+        Some(time)
+    }
+
+    /// Pairs whose packets go through a tunnel that loses some.
+    fn failing(&self) -> usize {
+        let sound =
+            |hop: &(usize, usize)| matches!(self.faults.get(hop), None | Some(Fault::Slow(_)));
+        let fails = |from: usize, to: &NodeId| {
+            !self
+                .hops(from, self.nodes[from].via(*to), index(*to))
+                .is_some_and(|hops| hops.iter().all(sound))
+        };
+        (0..self.nodes.len())
+            .map(|from| self.busy[from].iter().filter(|to| fails(from, to)).count())
+            .sum()
+    }
+
+    fn detours(&self) -> usize {
+        self.nodes.iter().map(|node| node.detours().len()).sum()
+    }
+
+    fn tick(&mut self) {
+        self.now += TICK;
+        while let Some((_, node, nonce)) =
+            self.answers.first().copied().filter(|it| it.0 <= self.now)
+        {
+            self.answers.pop_first();
+            self.nodes[node].answer(self.now, nonce);
+        }
+        let size = self.nodes.len();
+        for me in 0..size {
+            if self.stopped.contains(&me) {
+                continue;
+            }
+            if (self.now + TICK * me as u32).as_millis().is_multiple_of(ROUND.as_millis()) {
+                self.round(me);
+            }
+            let before = self.nodes[me].detours().clone();
+            let probes = self.nodes[me].step(self.now, &All(size, me), &mut self.rng);
+            self.changes += usize::from(before != *self.nodes[me].detours());
+            probes.into_iter().for_each(|probe| self.send(me, probe));
+        }
+    }
+
+    fn round(&mut self, me: usize) {
+        let all = All(self.nodes.len(), me);
+        self.nodes[me].round(self.now, &self.busy[me], &all, &mut self.rng);
+        for node in &self.busy[me] {
+            let next = index(self.nodes[me].via(*node).unwrap_or(*node));
+            if matches!(self.faults.get(&(next, me)), Some(Fault::Cut)) {
+                self.nodes[me].suspect(*node, None);
+            }
+        }
+    }
+
+    fn send(&mut self, me: usize, probe: Probe) {
+        self.sent += 1;
+        let to = index(probe.to);
+        let arrived = self.carry(me, probe.via, to, probe.large);
+        let Some(there) = arrived.filter(|_| !self.stopped.contains(&to)) else { return };
+        if probe.trial && probe.via.is_some() {
+            self.nodes[to].suspect(id(me), probe.via);
+        }
+        if let Some(back) = self.carry(to, probe.via, me, false) {
+            self.answers.insert((self.now + there + back, me, probe.nonce));
+        }
+    }
+
+    fn run(&mut self, time: Duration) {
+        let end = self.now + time;
+        while self.now < end {
+            self.tick();
+        }
+    }
+
+    /// Probes of one node in a second, on average.
+    fn rate(&mut self, time: Duration) -> f64 {
+        self.sent = 0;
+        self.run(time);
+        self.sent as f64 / self.nodes.len() as f64 / time.as_secs_f64()
+    }
+}
+
+#[test]
+fn any_one_or_two_tunnels_of_five_nodes_may_fail() {
+    let pairs: Vec<_> = (0..5).flat_map(|a| (0..a).map(move |b| (a, b))).collect();
+    let choices = pairs
+        .iter()
+        .enumerate()
+        .flat_map(|(at, one)| pairs[..=at].iter().map(move |other| [*one, *other]));
+    for (seed, tunnels) in choices.enumerate() {
+        for (fault, time) in [(Fault::Cut, 2), (Fault::Narrow, 3), (Fault::Loses(0.3), 30)] {
+            for both in [false, true] {
+                let what = format!("{tunnels:?} {fault:?} both: {both}");
+                let mut world = World::new(5, seed as u64);
+                world.run(secs(2) + TICK * seed as u32);
+                for (a, b) in tunnels {
+                    world.faults.insert((a, b), fault);
+                    world.faults.extend(both.then_some(((b, a), fault)));
+                }
+                world.run(secs(time));
+                assert_eq!(world.failing(), 0, "{what}");
+                world.faults.clear();
+                world.run(secs(30));
+                assert_eq!(world.detours(), 0, "{what}");
+            }
+        }
+    }
+}
+
+#[test]
+fn two_hundred_nodes_do_without_a_fifth_of_their_tunnels() {
+    let mut world = World::new(200, 1);
+    let before = world.rate(secs(2));
+    assert!(before <= World::new(10, 1).rate(secs(2)), "{before}: more than among ten");
+    for (a, b) in (0..200).flat_map(|a| (0..a).map(move |b| (a, b))) {
+        if world.rng.random_bool(0.2) {
+            world.break_both(a, b, Fault::Cut);
+        }
+    }
+    let start = world.now;
+    while world.failing() > 0 {
+        assert!(world.now < start + secs(20), "{} pairs have no path", world.failing());
+        world.run(ROUND);
+    }
+    println!("{} detours after {:?}", world.detours(), world.now - start);
+    world.run(secs(2));
+    world.changes = 0;
+    let after = world.rate(secs(5));
+    println!("probes of a node in a second: {before:.1} before, {after:.1} after");
+    assert!(after <= before + 8.0, "{after}");
+    assert_eq!((world.changes, world.detours()), (0, world.faults.len()));
+    let busiest = |node: &Paths| {
+        let load = |relay| node.detours().values().filter(|it| *it == relay).count();
+        node.detours().values().map(load).max()
+    };
+    assert!(world.nodes.iter().filter_map(busiest).all(|load| load <= 8), "relays share the work");
+}
+
+#[test]
+fn without_traffic_nothing_is_sent() {
+    let mut world = World::new(5, 1);
+    world.busy.iter_mut().for_each(BTreeSet::clear);
+    world.run(secs(10));
+    assert_eq!(world.sent, 0);
+}
+
+#[test]
+fn a_lossy_tunnel_is_left_once() {
+    for seed in 0..5 {
+        let mut world = World::new(4, seed);
+        world.faults.insert((0, 1), Fault::Loses(0.3));
+        world.run(secs(1800));
+        assert_eq!((world.changes, world.detours()), (2, 2), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_tunnel_that_comes_and_goes_is_not_followed() {
+    let mut world = World::new(3, 1);
+    for _ in 0..20 {
+        world.break_both(0, 1, Fault::Cut);
+        world.run(secs(5));
+        world.faults.clear();
+        world.run(secs(15));
+    }
+    assert_eq!(world.changes, 2);
+    world.run(secs(15));
+    assert_eq!(world.detours(), 0);
+    // After a relapse it has to be well for longer.
+    world.break_both(0, 1, Fault::Cut);
+    world.run(secs(5));
+    world.faults.clear();
+    world.run(secs(35));
+    assert_eq!(world.detours(), 2);
+    world.run(secs(15));
+    assert_eq!(world.detours(), 0);
+}
+
+#[test]
+fn no_detour_helps_against_a_bad_node_or_a_stopped_agent() {
+    let mut world = World::new(5, 1);
+    (1..5).for_each(|other| world.break_both(0, other, Fault::Loses(0.3)));
+    world.stopped.insert(4);
+    world.run(secs(60));
+    let rate = world.rate(secs(600));
+    assert_eq!(world.changes, 0);
+    assert!(rate < 30.0, "{rate} probes a second");
+}
+
+#[test]
+fn the_nearest_relay_is_taken_and_replaced_when_it_fails() {
+    let mut world = World::new(4, 1);
+    world.break_both(0, 2, Fault::Slow(Duration::from_millis(150)));
+    world.break_both(0, 1, Fault::Cut);
+    world.run(secs(4));
+    assert_eq!(world.nodes[0].via(id(1)), Some(id(3)));
+    world.break_both(3, 1, Fault::Cut);
+    world.run(secs(4));
+    assert_eq!((world.nodes[0].via(id(1)), world.failing()), (Some(id(2)), 0));
+    // Without a relay there is no waiting.
+    world.faults.remove(&(0, 1));
+    world.faults.remove(&(1, 0));
+    world.break_both(2, 1, Fault::Cut);
+    world.run(secs(4));
+    assert_eq!(world.nodes[0].via(id(1)), None);
+}
+
+#[test]
+fn a_slow_tunnel_is_no_broken_one() {
+    let mut world = World::new(3, 1);
+    world.break_both(0, 1, Fault::Slow(Duration::from_millis(200)));
+    world.run(secs(10));
+    assert!(world.rate(secs(60)) <= 4.0);
+    assert_eq!(world.changes, 0);
+}
+
+#[test]
+fn detours_end_with_the_membership_of_either_node() {
+    let mut paths = Paths::new([(id(1), id(2)), (id(3), id(4)), (id(5), id(6))].into());
+    paths.retain(|node| ![id(1), id(4)].contains(&node));
+    assert_eq!(*paths.detours(), [(id(5), id(6))].into());
+}

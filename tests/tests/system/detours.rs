@@ -1,0 +1,242 @@
+//! Where the tunnel between two nodes fails, packets go through a third one.
+
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use weft_proto::api::{Health, Reason};
+use weft_proto::names::{RELAY_VNI, VXLAN};
+use weft_tests::captured_log::{record_fault, took};
+use weft_tests::conditions::found;
+use weft_tests::pinger::Pinger;
+use weft_tests::{Cluster, Node, PATIENCE, Pod, Result, stream, wait_until};
+
+use crate::datapath::wait_well;
+
+const PERIOD: Duration = Duration::from_millis(10);
+/// What is promised for the way back.
+const RETURN: Duration = Duration::from_secs(60);
+
+/// Packets from node `from` to node `to` that match are dropped between them.
+pub(crate) fn cut(cluster: &Cluster, cuts: &[(usize, usize, &str)]) -> Result {
+    let rule = |(from, to, matches): &(usize, usize, &str)| {
+        format!("iifname n{from} oifname n{to} {matches} drop;")
+    };
+    let rules: String = cuts.iter().map(rule).collect();
+    let table = format!(
+        "table bridge cuts; delete table bridge cuts; \
+         table bridge cuts {{ chain between {{ type filter hook forward priority 0; {rules} }}; }}"
+    );
+    cluster.underlay().exec(&["nft", &table]).map(drop)
+}
+
+/// The number of the node through which `from` sends to `to`.
+fn via(cluster: &Cluster, from: usize, to: usize) -> Result<Option<usize>> {
+    let members = cluster.node(from).status()?.mesh.members;
+    let member = members.into_iter().find(|m| m.name == format!("n{to}")).context("no member")?;
+    member.via.map(|name| Ok(name[1..].parse()?)).transpose()
+}
+
+pub(crate) fn wait_detour(cluster: &Cluster, from: usize, to: usize) -> Result<usize> {
+    let mut relay = None;
+    wait_until(&format!("a detour from n{from} to n{to}"), PATIENCE, || {
+        relay = via(cluster, from, to)?;
+        Ok(relay.is_some())
+    })?;
+    relay.context("no relay")
+}
+
+fn pingers(pods: &[Pod], pairs: &[(usize, usize)]) -> Result<Vec<Pinger>> {
+    let start = |(from, to): &(usize, usize)| {
+        Pinger::start(&pods[from - 1], pods[to - 1].address(), PERIOD)
+    };
+    pairs.iter().map(start).collect()
+}
+
+fn assert_nothing_lost(pingers: Vec<Pinger>) -> Result {
+    for pinger in pingers {
+        let stats = pinger.stop()?;
+        ensure!(stats.lost.is_empty(), "{stats:?}");
+    }
+    Ok(())
+}
+
+fn wait_whole(from: &Pod, to: IpAddr) -> Result<Duration> {
+    let mtu = from.mtu()?;
+    wait_until("a packet of full size", PATIENCE, || Ok(from.ping_whole(to, mtu)??))
+}
+
+/// Packets that a node has put into its tunnels.
+fn tunnelled(node: &Node) -> Result<u64> {
+    let links: serde_json::Value =
+        serde_json::from_str(&node.exec(&["ip", "-s", "-j", "link", "show", VXLAN])?)?;
+    links[0]["stats64"]["tx"]["packets"].as_u64().context("no counter")
+}
+
+#[test]
+fn five_nodes_go_round_blocked_narrow_and_lossy_tunnels_and_return() -> Result {
+    let cluster = Cluster::builder().nodes(5).start()?;
+    let pods = cluster.add_pods(1)?;
+    cluster.assert_reachable(&pods)?;
+    wait_well(&cluster, &[1, 2, 3, 4, 5], false)?;
+    let pairs = [(1, 2), (3, 4), (1, 5)];
+    let during = pingers(&pods, &pairs)?;
+    let start = Instant::now();
+    cut(
+        &cluster,
+        &[
+            (1, 2, "udp dport 6784"),
+            (3, 4, "meta length > 1300"),
+            (5, 1, "udp dport 6784 numgen random mod 10 < 3"),
+        ],
+    )?;
+    wait_detour(&cluster, 3, 4)?;
+    let narrow = start.elapsed();
+    for (from, to) in [(1, 2), (2, 1), (5, 1), (1, 5)] {
+        wait_detour(&cluster, from, to)?;
+    }
+    let lossy = start.elapsed();
+    wait_whole(&pods[2], pods[3].address())?;
+    let mut gaps = Vec::new();
+    for pinger in during {
+        gaps.push(PERIOD * pinger.stop()?.longest_gap() as u32);
+    }
+
+    let stable = pingers(&pods, &pairs)?;
+    stream::bulk(&pods[0], &pods[1], 8 << 20)?;
+    stream::bulk(&pods[2], &pods[3], 8 << 20)?;
+    wait_until("a note, and no fault", PATIENCE, || {
+        let status = cluster.node(2).status()?;
+        let note = found(&status, &Reason::Detour).context("no note")?;
+        ensure!(
+            note.message.contains("n2 → n1 via n") && note.hint.contains("UDP 6784"),
+            "{note:?}"
+        );
+        Ok(status.health == Health::Ok)
+    })?;
+    let metrics = cluster.node(2).request("GET", "/metrics", b"")?.text().clone();
+    ensure!(metrics.contains("\nweft_overlay_detours 1\n"), "{metrics}");
+
+    cut(&cluster, &[])?;
+    let back = wait_until("all packets to go direct", RETURN, || {
+        let detours = cluster.nodes().iter().map(|node| Ok(node.status()?.overlay.peers_detoured));
+        Ok(detours.sum::<Result<usize>>()? == 0)
+    })?;
+    assert_nothing_lost(stable)?;
+    record_fault(
+        "three tunnels among five nodes: port blocked, MTU too small, 30 % lost",
+        &format!(
+            "detours: a pause of {}; after {}; after {}",
+            took(gaps[0]),
+            took(narrow),
+            took(lossy)
+        ),
+        &format!("direct again after {}, nothing lost", took(back)),
+    );
+    Ok(())
+}
+
+#[test]
+fn agents_that_cannot_reach_each_other_do_by_the_detour() -> Result {
+    let cluster = Cluster::builder().start()?;
+    wait_well(&cluster, &[1, 2, 3], false)?;
+    // Without traffic: the probes that all tunnels get have to find it.
+    cut(&cluster, &[(1, 2, ""), (2, 1, "")])?;
+    ensure!((wait_detour(&cluster, 1, 2)?, wait_detour(&cluster, 2, 1)?) == (3, 3));
+    for number in [1, 2] {
+        wait_until("all nodes to answer a question", PATIENCE, || {
+            let answer = cluster.node(number).request("GET", "/v1/cluster", b"")?;
+            let all: weft_proto::api::ClusterStatus = serde_json::from_str(&answer.text())?;
+            ensure!(
+                all.nodes.iter().all(|node| node.answers && node.health == Health::Ok),
+                "{all:?}"
+            );
+            Ok(all.nodes.len() == 3)
+        })?;
+    }
+    let pods = cluster.add_pods(1)?;
+    cluster.assert_reachable(&pods).map(drop)
+}
+
+#[test]
+fn a_detour_outlasts_restarts_and_its_relay() -> Result {
+    let mut cluster = Cluster::builder().nodes(4).env("FAST_PATH", "auto").start()?;
+    let pods = cluster.add_pods(1)?;
+    cluster.assert_reachable(&pods)?;
+    wait_well(&cluster, &[1, 2, 3, 4], false)?;
+    cut(&cluster, &[(1, 2, ""), (2, 1, "")])?;
+    pods[0].wait_ping(pods[1].address(), PATIENCE)?;
+    stream::bulk(&pods[0], &pods[1], 8 << 20)?;
+    let relay = wait_detour(&cluster, 1, 2)?;
+    let file = cluster.node(1).spec().state_dir().join("detours.json");
+    wait_until("the detour on the disk", PATIENCE, || Ok(file.exists()))?;
+
+    let pings = pingers(&pods, &[(1, 2)])?;
+    cluster.node_mut(1).restart()?;
+    cluster.node_mut(relay).restart()?;
+    wait_well(&cluster, &[1], true)?;
+    assert_nothing_lost(pings)?;
+
+    let relay = wait_detour(&cluster, 1, 2)?;
+    let pings = pingers(&pods, &[(1, 2)])?;
+    cluster.node(relay).cut()?;
+    wait_until("the other relay", PATIENCE, || Ok(via(&cluster, 1, 2)? == Some(7 - relay)))?;
+    pods[0].wait_ping(pods[1].address(), PATIENCE)?;
+    println!(
+        "without its relay, a pause of {:?}",
+        pings
+            .into_iter()
+            .map(|p| p.stop().map(|s| PERIOD * s.longest_gap() as u32))
+            .collect::<Result<Vec<_>>>()?
+    );
+    Ok(())
+}
+
+#[test]
+fn detours_carry_both_families_over_ipv6() -> Result {
+    let cluster =
+        Cluster::builder().underlay("fd00:5e::/64").range("fd00:10::/48,10.32.0.0/12").start()?;
+    let pods = cluster.add_pods(1)?;
+    cluster.assert_reachable(&pods)?;
+    cut(&cluster, &[(1, 2, "udp dport 6784")])?;
+    cluster.assert_reachable(&pods)?;
+    ensure!(via(&cluster, 1, 2)? == Some(3));
+    for address in pods[1].result.addresses() {
+        wait_whole(&pods[0], address.addr())?;
+    }
+    Ok(())
+}
+
+/// Routes as no agent would make them, while the agents stand still.
+#[test]
+fn no_packet_is_relayed_twice_or_to_a_pod_of_the_relay() -> Result {
+    let cluster = Cluster::builder().nodes(4).node_env(4, "DETOURS", "0").start()?;
+    let pods = cluster.add_pods(1)?;
+    cluster.assert_reachable(&pods)?;
+    cluster.nodes().iter().try_for_each(Node::freeze)?;
+    let route = |at: usize, to: &Pod, relay: usize| {
+        let relay = cluster.node(relay).plan.address;
+        cluster.node(at).netns().ip(&format!(
+            "route replace {} encap ip id {RELAY_VNI} dst {relay} via {relay} dev {VXLAN} onlink\n",
+            to.address()
+        ))
+    };
+    let reaches = |to: &Pod| pods[0].ping(to.address()).map(|rtt| rtt.is_some());
+
+    route(1, &pods[1], 3)?;
+    let before = tunnelled(cluster.node(3))?;
+    pods[0].wait_ping(pods[1].address(), PATIENCE)?;
+    ensure!(tunnelled(cluster.node(3))? > before, "n3 has not relayed it");
+    // Each takes the other for the relay.
+    route(3, &pods[1], 1)?;
+    let before = tunnelled(cluster.node(1))?;
+    ensure!(!reaches(&pods[1])?);
+    let sent = tunnelled(cluster.node(1))? - before;
+    ensure!(sent < 5, "it has circled: {sent} packets");
+    // Untracked, it would get past the pod's policies.
+    route(1, &pods[2], 3)?;
+    ensure!(!reaches(&pods[2])?);
+    route(1, &pods[1], 4)?;
+    ensure!(!reaches(&pods[1])?, "n4 is not to relay");
+    Ok(())
+}
