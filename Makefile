@@ -100,7 +100,7 @@ test-encryption:
 	@program=$$($(CARGO_TEST) --test system --no-run --message-format=json-render-diagnostics | \
 	        sed -n '/"kind":\["test"\]/s/.*"executable":"\([^"]*\)".*/\1/p') && \
 	    [ -n "$$program" ] && set -x && bash tests/vm/run.sh "$$program" \
-	    $(or $(ARGS),encryption::) --ignored --nocapture --test-threads 1
+	    $(or $(ARGS),encryption:: nat::) --ignored --nocapture --test-threads 1
 
 # ARGS: options of `agent lab`.
 test-arm64: ARM64 := target/aarch64-unknown-linux-gnu/release

@@ -177,6 +177,13 @@ pub fn vxlan_gateway(vtep: IpAddr, route: Family) -> IpAddr {
     }
 }
 
+/// The address that stands for a node behind NAT, whose own may be another node's as well. It is of
+/// 244.0.0.0/6, which is reserved, and is seen only inside encrypted packets.
+pub fn virtual_address(node: &[u8; 16]) -> IpAddr {
+    let hash = fnv64(&[b"nat", node]);
+    Ipv4Addr::from(244 << 24 | (hash >> 38) as u32).into()
+}
+
 fn link_local(hash: u64) -> IpAddr {
     Ipv6Addr::from((0xfe80_u128 << 112) | u128::from(hash)).into()
 }

@@ -201,6 +201,12 @@ fn all() -> Vec<(String, String)> {
     golden.add("tunnel_keys", &TunnelKeys { keys: vec![key, none] });
     golden.add("tunnel_pause", &TunnelPause { seconds: 600 });
     golden.add("tunnel_port", &TunnelPort { port: 6784 });
+    let (from, to) = (NodeId([1; 16]), NodeId([2; 16]));
+    golden.add("relayed", &Relayed { from, to, packet: vec![1, 2, 3] });
+    golden.add("dial_back", &DialBack);
+    golden.add("dial_back_reply", &DialBackReply { reached: true });
+    golden.add("endpoint_ask", &EndpointAsk { nodes: vec![to] });
+    golden.add("endpoints", &Endpoints { found: vec![(to, ([203, 0, 113, 5], 6786).into())] });
     golden.add("summary_ask", &SummaryAsk);
     golden.add("summary", &Summary { json: b"{}".to_vec() });
     golden.add("takeover_ask", &TakeoverAsk { wish: None });
@@ -336,6 +342,9 @@ fn decode_all(payload: &[u8]) {
     one::<TunnelKeys>(payload);
     one::<TunnelPause>(payload);
     one::<TunnelPort>(payload);
+    one::<Relayed>(payload);
+    one::<EndpointAsk>(payload);
+    one::<Endpoints>(payload);
 }
 
 proptest! {

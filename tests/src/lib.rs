@@ -30,6 +30,7 @@ pub mod ratios;
 pub mod reference;
 pub mod sctp;
 pub mod seeded_rng;
+pub mod sites;
 pub mod stand_ins;
 pub mod stats;
 pub mod stranger;

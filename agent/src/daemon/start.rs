@@ -30,8 +30,8 @@ use crate::kubernetes::{self, Boot};
 use crate::nodes::ask::Asked;
 use crate::nodes::peers::PeerBook;
 use crate::nodes::{
-    cluster_status, duplicate_identity, founding, overlay, own_address, probing, publish_record,
-    remove, tunnel_checks, underlay, wireguard,
+    cluster_status, detour, duplicate_identity, founding, nat, overlay, own_address, probing,
+    publish_record, remove, tunnel_checks, underlay, wireguard,
 };
 use crate::pods::{installer, policy, policy_feed, remote_pod_lookup, sweep};
 use crate::takeover::{self, steering, waiting, wish};
@@ -396,6 +396,7 @@ pub(crate) fn mesh_config(
     // The ledger of a node that was at work may have grown beyond `IPALLOC_RANGE`. Until it is
     // read, no peer is judged by ranges.
     let ranges = if was_at_work(config) { Vec::new() } else { config.ranges.clone() };
+    let underlay = nat::announced(config, identity.node(), underlay);
     MeshConfig {
         bind: SocketAddr::from((Ipv6Addr::UNSPECIFIED, config.mesh_port)),
         identity,
@@ -405,7 +406,7 @@ pub(crate) fn mesh_config(
         keys: accepted(&boot.keys),
         targets: boot.targets.clone(),
         conn_limit: config.conn_limit,
-        underlay: underlay.to_vec(),
+        underlay,
         software: env!("CARGO_PKG_VERSION").to_owned(),
         mtu,
         quarantine: config.quarantine,
@@ -481,7 +482,8 @@ fn spawn_tasks(
     spawn_in(tasks, wireguard::exchange(Arc::clone(app)));
     spawn_in(tasks, tunnel_checks::run(Arc::clone(app)));
     spawn_in(tasks, probing::run(Arc::clone(app)));
-    spawn_in(tasks, crate::nodes::detour::run(Arc::clone(app)));
+    spawn_in(tasks, detour::run(Arc::clone(app)));
+    spawn_in(tasks, nat::run(Arc::clone(app)));
     spawn_in(tasks, installer::run(Arc::clone(app)));
     spawn_in(tasks, kubernetes::rounds(Arc::clone(app)));
     spawn_in(tasks, kubernetes::departures(Arc::clone(app)));

@@ -242,7 +242,7 @@ impl App {
             .map(|m| &m.record)
             .filter(|record| of(record))
             // A node may have only the family that comes second here.
-            .flat_map(|r| r.underlay.iter().map(move |ip| contact(*ip, r.mesh_port)))
+            .flat_map(|r| r.real_addresses().map(move |ip| contact(ip, r.mesh_port)))
             .collect();
         contacts.sort_unstable();
         contacts.dedup();

@@ -8,6 +8,7 @@ pub(crate) mod duplicate_identity;
 pub(crate) mod encryption;
 pub(crate) mod founding;
 pub(crate) mod grow;
+pub(crate) mod nat;
 pub(crate) mod overlay;
 pub mod own_address;
 pub(crate) mod peer_diagnostics;

@@ -11,6 +11,7 @@ use rand::seq::SliceRandom;
 use weft_host::collections::CollectTree;
 use weft_ipam::ledger::Ledger;
 use weft_proto::id::NodeId;
+use weft_proto::names::virtual_address;
 
 use weft_host::files;
 use weft_host::merge_join::merge_join;
@@ -123,6 +124,12 @@ impl PeerBook {
         let known = self.known.get(&node)?;
         if own.is_empty() {
             return known.first().copied();
+        }
+        // Only a node behind NAT has more than one address of a family.
+        if known.iter().filter(|ip| ip.is_ipv4()).count() > 1
+            && let Some(address) = known.iter().find(|ip| **ip == virtual_address(&node.0))
+        {
+            return own.iter().any(IpAddr::is_ipv4).then_some(*address);
         }
         let prefers_ipv6 = |these: &[IpAddr], those: &[IpAddr]| {
             let shared = |ip: &&IpAddr| those.iter().any(|other| other.is_ipv6() == ip.is_ipv6());

@@ -285,7 +285,7 @@ fn elsewhere(name: &str, says: &[IpAddr], sent: Option<IpAddr>, seen: IpAddr) ->
     Some(format!(
         "{name} says that it is at {says} and is seen at {seen}: if both are its own, set NODE_IP there \
          to the one that others reach (on Kubernetes the kubelet's --node-ip); if there is NAT in \
-         between, join the sites by a VPN"
+         between, set ENCRYPTION on all nodes"
     ))
 }
 
@@ -386,7 +386,15 @@ impl App {
     }
 
     fn elsewhere(&self, view: &MeshView, node: NodeId) -> Option<String> {
-        let says = &view.members.get(&node)?.record.underlay;
+        let record = &view.members.get(&node)?.record;
+        if record.is_behind_nat() || self.virtual_address().is_some() {
+            return Some(format!(
+                "there is NAT between this node and {}: both must reach a third one at UDP {} \
+                 (ENCRYPTION_PORT), which a router before that one has to forward",
+                record.name, self.config.encryption_port
+            ));
+        }
+        let says = &record.underlay;
         let Some(seen) = self.mesh.seen_at(node) else {
             return apart(&view.name_of(node), view.is_alive(node), view.members.len());
         };
@@ -453,6 +461,14 @@ impl App {
         all.extend(peer_diagnostics::too_large(narrow, (mtu, self.config.encryption)));
         let detours = lock(&self.overlay.routes).detours.clone();
         all.extend(detours.condition(view, self.me, || {
+            let is_behind =
+                |node| view.members.get(&node).is_some_and(|it| it.record.is_behind_nat());
+            if is_behind(self.me) && detours.relays().all(|(node, _)| is_behind(node)) {
+                let port = self.config.encryption_port;
+                return format!(
+                    "let one of the two nodes' routers forward UDP {port} (ENCRYPTION_PORT) to it"
+                );
+            }
             let port = self.config.vxlan_port;
             self.with_encryption(format!(
                 "check that UDP {port} (VXLAN_PORT) gets from each of the two nodes to the other, \

@@ -3,24 +3,27 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use weft_host::collections::CollectTree;
 use weft_proto::api::{Condition, EncryptionStatus, MemberStatus, Reason};
 use weft_proto::id::NodeId;
-use weft_proto::names::{OVERHEAD4, OVERHEAD6, PROBE_PORT, VXLAN, WIREGUARD};
+use weft_proto::names::{OVERHEAD4, OVERHEAD6, PROBE_PORT, VXLAN, WIREGUARD, virtual_address};
 
 use crate::daemon::status::NAMED;
 use crate::daemon::{App, MEETING, SETTLE_AT_MOST};
 use crate::nodes::encryption::exchange::Exchange;
 use crate::nodes::encryption::plaintext_fallback::PlaintextFallback;
+use crate::nodes::nat::Guesses;
 use weft_cluster::leases::Gate;
 use weft_config::Config;
 use weft_dataplane::DataplaneError;
 use weft_dataplane::desired::condition;
 use weft_dataplane::intent::PeerIntent;
-use weft_dataplane::wireguard::{self, Peer, Told, Wanted, WireGuardDriver, WireGuardHandle};
+use weft_dataplane::wireguard::{
+    self, Endpoint, Peer, Told, Wanted, WireGuardDriver, WireGuardHandle,
+};
 use weft_host::active_since::ActiveSince;
 use weft_host::lock;
 use weft_host::text::first_of;
@@ -39,6 +42,8 @@ pub(crate) struct Encrypting {
     pauses: Arc<PlaintextFallback>,
     /// WireGuard. Where encryption is off there is none, unless an earlier life has left its device.
     kernel: Option<WireGuardHandle>,
+    /// Where peers behind NAT are sought.
+    guesses: Mutex<Guesses>,
 }
 
 impl Encrypting {
@@ -63,17 +68,27 @@ impl Encrypting {
             // An earlier life may have said otherwise.
             exchange.say(None, port);
             if nix::net::if_::if_nametoindex(WIREGUARD).is_err() {
-                return Ok(Self { exchange, pauses, kernel: None });
+                return Ok(Self { exchange, pauses, kernel: None, guesses: Mutex::default() });
             }
         }
         let vxlan_port = config.vxlan_port;
         let kernel = WireGuardDriver::start(wireguard::Config { mode, secret, port, vxlan_port })?;
-        Ok(Self { exchange, pauses, kernel: Some(kernel) })
+        Ok(Self { exchange, pauses, kernel: Some(kernel), guesses: Mutex::default() })
     }
 
     /// Tunnels that are not used for now.
     pub(crate) fn pauses(&self) -> &PlaintextFallback {
         &self.pauses
+    }
+
+    /// Public key and port of a node's WireGuard.
+    pub(crate) fn key_of(&self, node: NodeId) -> Option<([u8; 32], u16)> {
+        self.exchange.key_of(node)
+    }
+
+    /// These peers behind NAT are to be sought there.
+    pub(crate) fn guess(&self, guesses: Guesses) {
+        *lock(&self.guesses) = guesses;
     }
 
     /// What the kernel's side has to say, if there is one.
@@ -106,6 +121,9 @@ struct Known {
     lacking: bool,
     /// Peers whose tunnels are not used for now.
     fallback: BTreeSet<NodeId>,
+    /// This node's, if it is behind NAT.
+    virtual_address: Option<IpAddr>,
+    guesses: Guesses,
 }
 
 impl Known {
@@ -118,6 +136,8 @@ impl Known {
             Gate::Closed(_) => true,
             Gate::Open => false,
         };
+        let (virtual_address, guesses) =
+            (app.virtual_address(), lock(&app.encrypting.guesses).clone());
         let routes = lock(&app.overlay.routes);
         routes.ledger.as_ref()?;
         Some(Self {
@@ -127,6 +147,8 @@ impl Known {
             early: !copied && app.life.started.elapsed() < SETTLE_AT_MOST,
             lacking: !routes.unknown.is_empty(),
             fallback,
+            virtual_address,
+            guesses,
         })
     }
 
@@ -145,11 +167,17 @@ impl Known {
         let peer = |(node, peer): (&NodeId, &PeerIntent)| {
             let (key, port) = key_of(*node)?;
             let fallback = self.fallback.contains(node);
-            Some((*node, Peer { underlay: peer.underlay, key, port, fallback }))
+            let endpoint = if peer.underlay == virtual_address(&node.0) {
+                self.guesses.get(node).copied().unwrap_or(Endpoint::Roaming)
+            } else {
+                Endpoint::Underlay
+            };
+            Some((*node, Peer { underlay: peer.underlay, key, port, fallback, endpoint }))
         };
         Wanted {
             peers: self.peers.iter().filter_map(peer).collect_tree(),
             own: own.to_vec(),
+            virtual_address: self.virtual_address,
             mtu: self.mtu.saturating_add(overhead),
             settling: self.early && (self.lacking || unheard),
         }
@@ -189,7 +217,7 @@ pub(crate) async fn exchange(app: Arc<App>) {
 /// Keeps the kernel told of peers and keys, and the others of this node's key, for ever.
 pub(crate) async fn follow(app: Arc<App>) {
     let (mode, port) = (app.config.encryption, app.config.encryption_port);
-    let Encrypting { exchange, pauses, kernel } = &app.encrypting;
+    let Encrypting { exchange, pauses, kernel, .. } = &app.encrypting;
     let kernel = kernel.as_ref().filter(|_| mode != EncryptionMode::Off);
     let Some(kernel) = kernel else { return std::future::pending().await };
     let news = exchange.watch();
@@ -219,7 +247,13 @@ pub(crate) async fn follow(app: Arc<App>) {
         if let Some(known) = &known {
             // Whether it helps that packets go in the clear shows when probes come back.
             let tried = |node: &NodeId| told.unused.contains(node) && lost.contains_key(node);
-            let spared = |node: &NodeId| told.live.contains(node) || tried(node);
+            // Both hops of a detour are tunnels like any other.
+            let relayed = |node: &NodeId| {
+                let relay = known.peers.get(node).and_then(|peer| peer.relay);
+                relay.is_some_and(|relay| told.live.contains(&relay.node))
+                    && exchange.key_of(*node).is_some()
+            };
+            let spared = |node: &NodeId| told.live.contains(node) || tried(node) || relayed(node);
             clear.note(&known.peers, &view, spared, Instant::now());
             app.condition(Reason::PeerUnencrypted, app.unencrypted(&clear, &told));
         }
@@ -381,15 +415,29 @@ mod tests {
         let own: [IpAddr; 2] = ["192.0.2.1", "2001:db8::1"].map(|ip| ip.parse().unwrap());
         let known = |peers, early| {
             let fallback = BTreeSet::from([node(2)]);
-            Known { peers, news: 1, mtu: 1390, early, lacking: false, fallback }
+            Known {
+                peers,
+                news: 1,
+                mtu: 1390,
+                early,
+                lacking: false,
+                fallback,
+                virtual_address: None,
+                guesses: Guesses::new(),
+            }
         };
         // The third has none.
         let key_of = |who: NodeId| (who != node(3)).then_some(([who.0[0]; 32], 6786));
         let all = peers(&[(2, "192.0.2.2"), (3, "192.0.2.3")]);
         let told = known(Arc::clone(&all), true).wanted(&own, true, key_of);
         assert_eq!(told.peers.keys().copied().collect::<Vec<_>>(), [node(2)]);
-        let peer =
-            Peer { underlay: all[&node(2)].underlay, key: [2; 32], port: 6786, fallback: true };
+        let peer = Peer {
+            underlay: all[&node(2)].underlay,
+            key: [2; 32],
+            port: 6786,
+            fallback: true,
+            endpoint: Endpoint::Underlay,
+        };
         assert_eq!(told.peers[&node(2)], peer);
         assert_eq!((told.own, told.mtu), (own.to_vec(), 1440));
         assert!(told.settling, "the key of the third may only be late");

@@ -19,6 +19,7 @@ pub mod dialling;
 mod handle;
 pub mod identity;
 pub mod membership;
+pub mod nat;
 pub mod net;
 pub mod records;
 pub mod state;
@@ -218,6 +219,10 @@ impl Mesh {
             spawn(sync::anti_entropy_loop(Arc::clone(&state))),
             spawn(dialer::targets_loop(Arc::clone(&state))),
             spawn(dialer::maintain_loop(Arc::clone(&state))),
+            spawn(transport::relay::send_loop(
+                Arc::clone(&state),
+                state.transport.side_path.to_relay(),
+            )),
             spawn(state::view_loop(Arc::clone(&state))),
         ];
         tracing::info!(node = %me, name = %state.own.name, address = %local, "mesh started");

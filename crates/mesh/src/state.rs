@@ -351,10 +351,11 @@ impl State {
     pub(crate) fn addresses_of(&self, node: NodeId) -> Vec<SocketAddr> {
         let records = lock(&self.gossip.records);
         let mut all: Vec<SocketAddr> = if let Some(record) = records.get(node) {
-            record.underlay.iter().map(|ip| SocketAddr::new(*ip, record.mesh_port)).collect()
+            record.real_addresses().map(|ip| SocketAddr::new(ip, record.mesh_port)).collect()
         } else {
             // Its record has not come yet: try where it was in an earlier life of this agent.
             let places = self.calls.places.get(&node).into_iter().flatten();
+            let places = places.filter(|ip| **ip != weft_proto::names::virtual_address(&node.0));
             places.map(|ip| SocketAddr::new(*ip, self.own.port)).collect()
         };
         // A call to an address of a family that this node does not have fails only when its time is
@@ -362,6 +363,12 @@ impl State {
         let own = records.own().map(|own| own.underlay.clone()).unwrap_or_default();
         all.sort_by_key(|address| !own.iter().any(|ip| ip.is_ipv6() == address.is_ipv6()));
         all
+    }
+
+    /// This node or the other one is behind NAT.
+    pub(crate) fn has_nat_towards(&self, node: NodeId) -> bool {
+        let records = lock(&self.gossip.records);
+        [node, self.own.me].iter().any(|it| records.get(*it).is_some_and(|it| it.is_behind_nat()))
     }
 
     /// A peer says where it sees us.

@@ -39,6 +39,9 @@ messages! {
     3 / 1 v1::Failure, limit 4096;
     4 / 1 v1::Ack, limit 16;
     10 / 1 v1::Swim, limit 64 << 10;
+    11 / 1 v1::Relayed, limit 2048;
+    12 / 1 v1::DialBack, limit 16;
+    13 / 1 v1::DialBackReply, limit 16;
     22 / 1 v1::Rumor, limit 256 << 10;
     23 / 1 v1::SyncSummary, limit 256;
     24 / 1 v1::SyncLeaves, limit 4096;
@@ -63,6 +66,8 @@ messages! {
     81 / 1 v1::TunnelKeys, limit 256 << 10;
     82 / 1 v1::TunnelPause, limit 16;
     83 / 1 v1::TunnelPort, limit 16;
+    84 / 1 v1::EndpointAsk, limit 8 << 10;
+    85 / 1 v1::Endpoints, limit 16 << 10;
     90 / 1 v1::SummaryAsk, limit 16;
     91 / 1 v1::Summary, limit 64 << 10;
     92 / 1 v1::TakeoverAsk, limit 16;

@@ -9,7 +9,11 @@ use serde::{Deserialize, Serialize};
 use crate::frame::FrameError;
 use crate::id::{ClusterId, FoundingId, NodeId, RaftId};
 use crate::ledger::{Command, Op, Outcome};
-use crate::names::MESH_PORT;
+use crate::names::{MESH_PORT, virtual_address};
+
+mod nat;
+
+pub use nat::{DialBack, DialBackReply, EndpointAsk, Endpoints, Relayed};
 
 /// Bytes in one piece. To serde a `Vec<u8>` is a list like any other, and it goes through it one by
 /// one; what is on the wire is the same.
@@ -115,7 +119,8 @@ pub struct NodeRecord {
     pub incarnation: u64,
     /// Counts changes within a life.
     pub version: u64,
-    /// Where it can be reached on the underlay, best first. VXLAN goes to the first.
+    /// Where it can be reached on the underlay, best first. VXLAN goes to the first; but a node behind
+    /// NAT adds its [`virtual_address`], and then VXLAN goes there.
     pub underlay: Vec<IpAddr>,
     /// QUIC port.
     pub mesh_port: u16,
@@ -149,6 +154,17 @@ impl NodeRecord {
             mtu: 1450,
             ..Self::default()
         }
+    }
+
+    /// Some nodes cannot reach it at its own address.
+    pub fn is_behind_nat(&self) -> bool {
+        self.underlay.len() > 1 && self.underlay.contains(&virtual_address(&self.node.0))
+    }
+
+    /// The addresses of its machine.
+    pub fn real_addresses(&self) -> impl Iterator<Item = IpAddr> + '_ {
+        let stand_in = virtual_address(&self.node.0);
+        self.underlay.iter().copied().filter(move |address| *address != stand_in)
     }
 }
 

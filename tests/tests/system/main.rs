@@ -37,6 +37,7 @@ mod manifest;
 mod missing_agents;
 mod moved;
 mod mutants;
+mod nat;
 mod packages;
 mod podman;
 mod policy;

@@ -68,9 +68,11 @@ impl Directory {
         self.record(node).is_some_and(|record| record.overlay.contains(&address))
     }
 
-    /// Where a node's agent listens.
+    /// Where a node's agent listens. With NAT that says nothing, and the mesh has relays of its own.
     pub(super) fn mesh_addresses(&self, node: NodeId) -> impl Iterator<Item = SocketAddr> {
-        self.record(node).into_iter().flat_map(|record| {
+        let is_behind_nat = |node| self.record(node).is_some_and(NodeRecord::is_behind_nat);
+        let has_nat = is_behind_nat(node) || is_behind_nat(self.me);
+        self.record(node).filter(|_| !has_nat).into_iter().flat_map(|record| {
             record.underlay.iter().map(|address| SocketAddr::new(*address, record.mesh_port))
         })
     }

@@ -294,6 +294,12 @@ fn untracked(wanted: Wanted<'_>, add: &mut Add<'_>) {
         // Not accepted: to pass the other rules costs less, and some of them drop such packets.
         add("local", tunnel().l4proto(UDP).notrack());
     }
+    if wanted.config.encryption != EncryptionMode::Off {
+        // Behind NAT they come to the node's virtual address.
+        let port = wanted.config.vxlan_port;
+        let decrypted = Rule::default().dport(port, port).version(Family::V4).iif(WIREGUARD);
+        add("guard", decrypted.whole(Family::V4).l4proto(UDP).notrack().verdict(ACCEPT, None));
+    }
 }
 
 fn filters(wanted: Wanted<'_>, add: &mut Add<'_>) {

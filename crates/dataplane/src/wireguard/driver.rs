@@ -4,7 +4,8 @@
 //! when told something new, or when somebody changes routing rules ([`events`](super::events)). The
 //! tunnels need neither it nor the agent.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -22,10 +23,11 @@ use super::events::{Events, LookSchedule};
 use super::handshakes::Handshakes;
 use super::kernel::{Kernel, OpError};
 use super::model::{Key, Observed, Op};
-use super::plan::{Config, Wanted, live, plan, removal, repairs};
+use super::plan::{Config, Endpoint, Wanted, live, plan, removal, repairs};
 use super::quiet::Traffic;
 use crate::{AGAIN, DataplaneError, failed};
 use weft_host::active_since::ActiveSince;
+use weft_host::collections::CollectTree;
 use weft_host::machine;
 use weft_host::rate_limit::{LogDedup, LogSampler};
 use weft_netlink::socket::Refused;
@@ -56,10 +58,21 @@ pub struct Told {
     pub unused: BTreeSet<NodeId>,
     /// Of those with packets in the tunnel, the ones from whom nothing comes.
     pub quiet: BTreeSet<NodeId>,
+    /// The tunnels of nodes behind NAT.
+    pub roaming: BTreeMap<NodeId, Tunnel>,
     /// Why not all is as it should be.
     pub conditions: Vec<Condition>,
     /// How much was put right that somebody had undone.
     pub repairs: u64,
+}
+
+/// The tunnel of a node behind NAT.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Tunnel {
+    /// Where its packets go.
+    pub endpoint: Option<SocketAddr>,
+    /// Bytes that have come from it.
+    pub received: u64,
 }
 
 /// Encryption of what goes to other nodes.
@@ -274,6 +287,12 @@ impl Driver {
                 let key = &wanted.peers.get(node)?.key;
                 Some((*node, observed.device.as_ref()?.peers.get(key)?))
             };
+            let behind_nat =
+                wanted.peers.iter().filter(|(_, it)| it.endpoint != Endpoint::Underlay);
+            told.roaming = behind_nat
+                .filter_map(|(node, _)| seen(node))
+                .map(|(node, it)| (node, Tunnel { endpoint: it.endpoint, received: it.received }))
+                .collect_tree();
             let used = told.live.iter().filter_map(seen);
             told.quiet = self.traffic.look(self.started.elapsed(), used);
         }

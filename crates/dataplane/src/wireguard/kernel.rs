@@ -81,9 +81,9 @@ impl Kernel {
         if let Some(link) = link_named(&mut self.route, WIREGUARD)? {
             index = link.index;
             if link.kind == Kind::Other(KIND.to_owned()) {
-                let addressed = self.is_addressed(index)?;
+                let addresses = self.addresses(index)?;
                 let (up, mtu) = (link.up, link.mtu);
-                let mut device = Device { up, mtu, addressed, ..Device::default() };
+                let mut device = Device { up, mtu, addresses, ..Device::default() };
                 self.wireguard.read(&mut device)?;
                 out.device = Some(device);
             } else {
@@ -118,14 +118,16 @@ impl Kernel {
         Ok(out)
     }
 
-    fn is_addressed(&mut self, index: u32) -> Result<bool, Refused> {
+    fn addresses(&mut self, index: u32) -> Result<Vec<IpAddr>, Refused> {
         let ask = |w: &mut Writer| {
             w.raw(&[AF_INET, 0, 0, 0]);
             w.raw(&index.to_ne_bytes());
         };
-        let mut found = false;
-        self.route
-            .dump(RTM_GETADDR, ask, |_, payload| found |= u32_at(payload, 4) == Some(index))?;
+        let mut found = Vec::new();
+        self.route.dump(RTM_GETADDR, ask, |_, payload| {
+            let body = payload.get(8..).filter(|_| u32_at(payload, 4) == Some(index));
+            found.extend(body.and_then(|body| attr(body, IFA_LOCAL)).and_then(ip));
+        })?;
         Ok(found)
     }
 
@@ -187,7 +189,7 @@ fn is_done_already(op: &Op, errno: i32) -> bool {
         Op::DelDevice | Op::DelRoute(_) | Op::DelRule(_) => {
             [ENODEV, ENOENT, ESRCH].contains(&errno)
         }
-        Op::AddAddress | Op::AddRule(_) => errno == EEXIST,
+        Op::AddAddress | Op::AddVirtualAddress(_) | Op::AddRule(_) => errno == EEXIST,
         _ => false,
     }
 }
@@ -210,10 +212,12 @@ fn write(w: &mut Writer, seq: u32, op: &Op, index: u32) {
             w.attr_str(IFLA_IFNAME, WIREGUARD);
             w.attr_u32(IFLA_MTU, *mtu);
         }),
-        Op::AddAddress => w.message(RTM_NEWADDR, make, seq, |w| {
+        Op::AddAddress | Op::AddVirtualAddress(_) => w.message(RTM_NEWADDR, make, seq, |w| {
+            let address =
+                if let Op::AddVirtualAddress(address) = op { *address } else { ADDRESS.into() };
             w.raw(&[AF_INET, 32, 0, RT_SCOPE_HOST]);
             w.raw(&index.to_ne_bytes());
-            w.attr_ip(IFA_LOCAL, ADDRESS.into());
+            w.attr_ip(IFA_LOCAL, address);
         }),
         Op::DelRoute(net) => w.message(RTM_DELROUTE, F_ACK, seq, |w| {
             route_header(w, *net, 0, RT_SCOPE_NOWHERE);
@@ -352,7 +356,7 @@ mod tests {
             assert!(found.foreign.is_some() && found.device.is_none());
             assert_eq!((&found.rules, &found.routes), (&rules, &routes));
             let index = nix::net::if_::if_nametoindex(WIREGUARD).unwrap();
-            assert!(kernel.is_addressed(index).unwrap());
+            assert_eq!(kernel.addresses(index).unwrap(), [ADDRESS]);
             kernel
         });
         let way =

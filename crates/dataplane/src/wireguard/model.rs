@@ -45,8 +45,8 @@ pub(crate) struct Device {
     pub up: bool,
     /// MTU.
     pub mtu: u32,
-    /// Has an address of IPv4.
-    pub addressed: bool,
+    /// Its addresses of IPv4.
+    pub addresses: Vec<IpAddr>,
     /// UDP port it listens at.
     pub port: u16,
     /// Has this node's private key. The key itself is in no picture of the kernel.
@@ -135,6 +135,8 @@ pub(crate) enum Op {
     SetIdentity(u16),
     /// Gives it an address of IPv4.
     AddAddress,
+    /// Gives it the address that stands for this node behind NAT.
+    AddVirtualAddress(IpAddr),
     /// Writes a parameter (path below `/proc/sys/`).
     SetSysctl(String, String),
     /// Sets the device's MTU, and brings it up.
@@ -180,6 +182,7 @@ impl std::fmt::Display for Op {
             Self::DelDevice => write!(f, "delete link {WIREGUARD}"),
             Self::SetIdentity(port) => write!(f, "set key of {WIREGUARD}, and UDP port {port}"),
             Self::AddAddress => write!(f, "add an address to {WIREGUARD}"),
+            Self::AddVirtualAddress(address) => write!(f, "add {address} to {WIREGUARD}"),
             Self::SetSysctl(path, value) => write!(f, "write {value} to /proc/sys/{path}"),
             Self::SetLink(mtu) => write!(f, "set link {WIREGUARD} up, mtu {mtu}"),
             Self::DelPeer(_) => write!(f, "delete a peer of {WIREGUARD}"),

@@ -42,6 +42,25 @@ pub struct Peer {
     pub port: u16,
     /// Packets to it go in the clear if they may, also while its tunnel works.
     pub fallback: bool,
+    /// Where its encrypted packets go.
+    pub endpoint: Endpoint,
+}
+
+/// Where the encrypted packets of a peer go, until some of its own tell better.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Endpoint {
+    /// To its underlay address.
+    #[default]
+    Underlay,
+    /// It is behind NAT: they go where they went.
+    Roaming,
+    /// The same, but nothing comes from it: this address is tried.
+    Guess {
+        /// Where.
+        address: SocketAddr,
+        /// Bytes that had come from it then. If there are more, the kernel knows better.
+        received: u64,
+    },
 }
 
 /// What should be there.
@@ -51,6 +70,8 @@ pub struct Wanted {
     pub peers: BTreeMap<NodeId, Peer>,
     /// Own underlay addresses, preferred first.
     pub own: Vec<IpAddr>,
+    /// What stands for this node in the tunnels, if it is behind NAT.
+    pub virtual_address: Option<IpAddr>,
     /// MTU of the device: that of the overlay, and what VXLAN adds.
     pub mtu: u32,
     /// Not all peers are known yet: nothing goes that nothing replaces.
@@ -85,7 +106,9 @@ pub(crate) fn plan(config: &Config, wanted: &Wanted, observed: &Observed, now: u
         observed.routes.keys().filter(stale).map(|net| Op::DelRoute(*net)).collect();
     let ipv6 = peers.values().any(|peer| peer.underlay.is_ipv6());
     set_device(config, wanted.mtu, ipv6, observed, device, &mut ops);
-    set_peers(wanted.settling, &peers, device, now, &mut ops);
+    let lacking = wanted.virtual_address.filter(|address| !device.addresses.contains(address));
+    ops.extend(lacking.map(Op::AddVirtualAddress));
+    set_peers(wanted, &peers, device, now, &mut ops);
     let missing =
         routes.into_iter().filter(|(net, src)| observed.routes.get(net) != Some(&Some(*src)));
     ops.extend(missing.map(|(net, src)| Op::SetRoute(net, src)));
@@ -142,6 +165,7 @@ pub(crate) fn repairs<'a>(
         for (key, peer) in &mut then.peers {
             if let Some(seen) = device.peers.get(key) {
                 (peer.handshake, peer.endpoint) = (seen.handshake, seen.endpoint);
+                peer.received = seen.received;
             }
         }
     }
@@ -199,10 +223,18 @@ fn routes(
     let route = |peer: &Peer| {
         let to = peer.underlay;
         // Without a source of ours the kernel would choose one that the peer does not let in.
-        let src = wanted.own.iter().find(|own| own.is_ipv6() == to.is_ipv6())?;
+        let src = wanted
+            .virtual_address
+            .iter()
+            .chain(&wanted.own)
+            .find(|own| own.is_ipv6() == to.is_ipv6())?;
         Some((IpNet::from(to), *src))
     };
-    let open = peers.values().filter(|peer| mode == EncryptionMode::Require || works(peer));
+    // Virtual addresses lead nowhere in the clear.
+    let has_nat =
+        |peer: &Peer| wanted.virtual_address.is_some() || peer.endpoint != Endpoint::Underlay;
+    let open = peers.values();
+    let open = open.filter(|peer| mode == EncryptionMode::Require || has_nat(peer) || works(peer));
     open.filter_map(|peer| route(peer)).collect_tree()
 }
 
@@ -235,7 +267,7 @@ fn set_device(
             ops.push(Op::SetSysctl(path, value.to_owned()));
         }
     }
-    if !device.addressed {
+    if device.addresses.is_empty() {
         ops.push(Op::AddAddress);
     }
     if !device.up || device.mtu != mtu {
@@ -244,17 +276,19 @@ fn set_device(
 }
 
 /// Seconds between the packets that keep a silent tunnel alive: in large clusters more, so that a
-/// node has some twenty of them in a second.
-fn keepalive(peers: usize) -> u16 {
-    u16::try_from(peers / 20).unwrap_or(u16::MAX).clamp(25, 600)
+/// node has some twenty of them in a second. Behind NAT fewer: routers forget a silent port after
+/// 30 s, and only these packets tell the peers that the router has another address.
+fn keepalive(peers: usize, behind_nat: bool) -> u16 {
+    let (least, most) = if behind_nat { (5, 25) } else { (25, 600) };
+    u16::try_from(peers / 20).unwrap_or(u16::MAX).clamp(least, most)
 }
 
-fn set_peers(settling: bool, peers: &Peers<'_>, device: &Device, now: u64, ops: &mut Vec<Op>) {
-    if !settling {
+fn set_peers(wanted: &Wanted, peers: &Peers<'_>, device: &Device, now: u64, ops: &mut Vec<Op>) {
+    if !wanted.settling {
         let gone = device.peers.keys().filter(|key| !peers.contains_key(*key));
         ops.extend(gone.map(|key| Op::DelPeer(*key)));
     }
-    let keepalive = keepalive(peers.len());
+    let keepalive = keepalive(peers.len(), wanted.virtual_address.is_some());
     for (key, peer) in peers {
         let mut seen = device.peers.get(key);
         if seen.is_some_and(|seen| seen.handshake != 0 && !seen.is_live(now)) {
@@ -265,11 +299,21 @@ fn set_peers(settling: bool, peers: &Peers<'_>, device: &Device, now: u64, ops: 
         }
         let net = IpNet::from(peer.underlay);
         let allow = seen.is_none_or(|seen| !seen.allowed.iter().eq([&net]));
-        let endpoint = SocketAddr::new(peer.underlay, peer.port);
-        // A tunnel that works knows better where its peer is.
-        let lost = seen.is_some_and(|seen| !seen.is_live(now) && seen.endpoint != Some(endpoint));
-        if allow || lost || seen.is_some_and(|seen| seen.keepalive != keepalive) {
-            let endpoint = (allow || lost).then_some(endpoint);
+        let endpoint = match peer.endpoint {
+            Endpoint::Underlay => {
+                let address = SocketAddr::new(peer.underlay, peer.port);
+                // A tunnel that works knows better where its peer is.
+                let lost = |seen: &Seen| !seen.is_live(now) && seen.endpoint != Some(address);
+                (allow || seen.is_some_and(lost)).then_some(address)
+            }
+            Endpoint::Roaming => None,
+            Endpoint::Guess { address, received } => {
+                let elsewhere =
+                    |seen: &Seen| seen.received == received && seen.endpoint != Some(address);
+                seen.is_none_or(elsewhere).then_some(address)
+            }
+        };
+        if allow || endpoint.is_some() || seen.is_some_and(|seen| seen.keepalive != keepalive) {
             let change = PeerChange { underlay: peer.underlay, allow, endpoint, keepalive };
             ops.push(Op::SetPeer(*key, change));
         }

@@ -12,7 +12,7 @@ use weft_proto::names::{ENCRYPTION_PORT, ENCRYPTION_RULE, VXLAN_PORT};
 
 use super::handshakes::Handshakes;
 use super::model::{Device, Observed, Op, RP_FILTER_ALL, Rule, Seen, rp_filter};
-use super::plan::{Config, Peer, Wanted, live, plan, removal, repairs};
+use super::plan::{Config, Endpoint, Peer, Wanted, live, plan, removal, repairs};
 use weft_proto::settings::EncryptionMode;
 
 const NOW: u64 = 1_700_000_000;
@@ -28,7 +28,8 @@ impl Observed {
                 self.sysctls.retain(|path, _| path == RP_FILTER_ALL);
             }
             Op::SetIdentity(port) => (self.dev().port, self.dev().keyed) = (*port, true),
-            Op::AddAddress => self.dev().addressed = true,
+            Op::AddAddress => self.dev().addresses.push([127, 117, 0, 1].into()),
+            Op::AddVirtualAddress(address) => self.dev().addresses.push(*address),
             Op::SetSysctl(path, value) => {
                 self.sysctls.insert(path.clone(), value.clone());
             }
@@ -88,10 +89,13 @@ fn wanted(hosts: &[u8]) -> Wanted {
     let peer = |host: &u8| {
         let underlay = underlay(*host, Family::V4);
         let (key, port) = ([*host; 32], ENCRYPTION_PORT);
-        (NodeId([*host; 16]), Peer { underlay, key, port, fallback: false })
+        (
+            NodeId([*host; 16]),
+            Peer { underlay, key, port, fallback: false, endpoint: Endpoint::Underlay },
+        )
     };
     let own = vec![underlay(1, Family::V6), underlay(1, Family::V4)];
-    Wanted { peers: hosts.iter().map(peer).collect(), own, mtu: 1440, settling: false }
+    Wanted { peers: hosts.iter().map(peer).collect(), own, mtu: 1440, ..Wanted::default() }
 }
 
 fn run(mode: EncryptionMode, wanted: &Wanted, kernel: &mut Observed, now: u64) -> Vec<Op> {
@@ -116,7 +120,7 @@ prop_compose! {
         let peer = |(node, (host, key, six, fallback)): (u8, (u8, u8, bool, bool))| {
             let underlay = underlay(host, Family::from_flag(ipv6 && six));
             let (key, port) = ([key; 32], ENCRYPTION_PORT);
-            (NodeId([node; 16]), Peer { underlay, key, port, fallback })
+            (NodeId([node; 16]), Peer { underlay, key, port, fallback, endpoint: Endpoint::Underlay })
         };
         Wanted { peers: peers.into_iter().map(peer).collect(), mtu, settling, ..wanted(&[]) }
     }
@@ -258,6 +262,23 @@ fn a_peer_is_made_anew_once_when_its_tunnel_has_died() {
     }
 }
 
+#[test]
+fn behind_nat_nothing_goes_in_the_clear_and_a_guess_never_overrules_the_peer() {
+    let (own, address) = (IpAddr::from([244, 0, 0, 1]), ([203, 0, 113, 7], 40_000).into());
+    let mut wanted = Wanted { virtual_address: Some(own), ..wanted(&[7]) };
+    let peer = wanted.peers.values_mut().next().unwrap();
+    peer.endpoint = Endpoint::Guess { address, received: 0 };
+    let key = peer.key;
+    let mut kernel = Observed::default();
+    run(EncryptionMode::Prefer, &wanted, &mut kernel, NOW);
+    assert_eq!(kernel.routes.values().collect::<Vec<_>>(), [&Some(own)]);
+    assert!(kernel.dev().addresses.contains(&own));
+    let seen = kernel.dev().peers.get_mut(&key).unwrap();
+    assert_eq!((seen.endpoint, seen.keepalive), (Some(address), 5));
+    (seen.endpoint, seen.received) = (Some(([203, 0, 113, 7], 50_000).into()), 148);
+    assert!(run(EncryptionMode::Prefer, &wanted, &mut kernel, NOW).is_empty());
+}
+
 /// Then the stamps of handshakes are in the future.
 #[test]
 fn a_clock_that_is_set_back_ends_no_tunnel() {
@@ -317,8 +338,13 @@ fn who_claims_what_is_anothers_does_not_take_its_tunnel() {
     let net = IpNet::from(right.ip());
     // Its key, its address, and both.
     for (key, host) in [(7, 9), (9, 7), (7, 7)] {
-        let liar =
-            Peer { underlay: underlay(host, Family::V4), key: [key; 32], port: 1, fallback: false };
+        let liar = Peer {
+            underlay: underlay(host, Family::V4),
+            key: [key; 32],
+            port: 1,
+            fallback: false,
+            endpoint: Endpoint::Underlay,
+        };
         let mut both = alone.clone();
         both.peers.insert(NodeId([0; 16]), liar);
         let mut kernel = Observed::default();
@@ -417,7 +443,10 @@ fn what_comes_out_of_the_tunnel_is_let_in_whatever_the_host_has_set() {
         kernel.sysctls.insert(RP_FILTER_ALL.to_owned(), all.to_owned());
         run(EncryptionMode::Prefer, &wanted(&[7]), &mut kernel, NOW);
         assert_eq!(kernel.sysctls[&rp_filter()], own);
-        assert!(kernel.dev().addressed, "loose lets in nothing by a device without an address");
+        assert!(
+            !kernel.dev().addresses.is_empty(),
+            "loose lets in nothing by a device without an address"
+        );
     }
 }
 
@@ -428,7 +457,16 @@ fn silent_tunnels_of_a_large_cluster_send_less_often() {
             let id = u128::from(n).to_be_bytes();
             let underlay = Ipv4Addr::from(0x0a00_0000 + n).into();
             let key = [id, id].concat().try_into().unwrap();
-            (NodeId(id), Peer { underlay, key, port: ENCRYPTION_PORT, fallback: false })
+            (
+                NodeId(id),
+                Peer {
+                    underlay,
+                    key,
+                    port: ENCRYPTION_PORT,
+                    fallback: false,
+                    endpoint: Endpoint::Underlay,
+                },
+            )
         };
         let wanted = Wanted { peers: (0..peers).map(peer).collect(), ..wanted(&[]) };
         let mut kernel = Observed::default();

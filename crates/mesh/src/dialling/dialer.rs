@@ -15,9 +15,9 @@ use weft_proto::id::NodeId;
 use weft_proto::wire::v1::Failure;
 
 use super::backoff::{first_pause, pause};
-use super::density;
 pub use super::density::{ACTIVE, FULL_MESH};
 use super::targets::{Phase, is_address, resolve};
+use super::{density, past_nat};
 use crate::membership::swim::Input;
 use crate::net::Liveness;
 use crate::state::{DialState, State, canonical, lock};
@@ -100,6 +100,9 @@ async fn dial_node(state: &Arc<State>, node: NodeId) -> Result<(), String> {
             "this node has reached its CONN_LIMIT of {}",
             state.transport.conn_limit
         ));
+    }
+    if state.has_nat_towards(node) {
+        return past_nat::dial_node(state, node).await;
     }
     let mut last = UNKNOWN.to_owned();
     for address in state.addresses_of(node) {
@@ -309,6 +312,7 @@ pub(crate) async fn maintain_loop(state: Arc<State>) {
             });
         }
         close_unproved(&state, &conns);
+        past_nat::maintain(&state, &view, &conns);
         if !dense {
             close_idle(&state, &conns);
             for conn in conns.iter().filter(|c| c.is_silent()) {

@@ -3,4 +3,5 @@
 pub mod backoff;
 pub mod density;
 pub mod dialer;
+mod past_nat;
 pub(crate) mod targets;

@@ -8,11 +8,14 @@ use bytes::Bytes;
 use quinn::VarInt;
 use tokio::sync::SemaphorePermit;
 use weft_proto::frame::{Frame, FrameError, MAX_PAYLOAD};
-use weft_proto::wire::v1::{Echo, Failure, LedgerHead, Rumor, Swim, SyncPart, SyncSummary};
+use weft_proto::wire::v1::{
+    DialBack, DialBackReply, Echo, Failure, LedgerHead, Relayed, Rumor, Swim, SyncPart, SyncSummary,
+};
 
 use super::auth::printable;
 use super::pool::{Conn, QUESTIONS};
 use super::refusals::Peer;
+use super::relay;
 use super::stream::{StreamError, read_header, read_rest, write_frame};
 use super::tls::PEER_WINDOW;
 use crate::dialling::density::FULL_MESH;
@@ -382,6 +385,17 @@ async fn handle(
         let Swim(packet) = frame.decode()?;
         tell_swim(state, Input::Packet(conn.node, packet));
         return Ok(None);
+    }
+    if frame.is::<Relayed>() {
+        relay::receive(state, conn, &frame.decode()?, frame);
+        return Ok(None);
+    }
+    if frame.is::<DialBack>() {
+        let reached = relay::dial_back(state, conn.node).await.ok_or_else(|| Failure {
+            code: Failure::BUSY,
+            message: "its record has not come yet".to_owned(),
+        })?;
+        return Ok(Some(Frame::new(&DialBackReply { reached })?));
     }
     if frame.is::<SyncSummary>() {
         let asked = frame.decode()?;

@@ -224,7 +224,9 @@ async fn elsewhere(state: &Arc<State>, peer: &Hello, from: SocketAddr) -> Option
     let dead = known.is_some() && state.liveness_of(peer.node) == Liveness::Dead;
     let places = state.addresses_of(peer.node);
     let same_place = places.iter().any(|place| place.ip() == from.ip());
-    if dead || same_place || known == Some(peer.session) {
+    // Its relay has let it in.
+    let relayed = from.ip() == weft_proto::names::virtual_address(&peer.node.0);
+    if dead || same_place || relayed || known == Some(peer.session) {
         return None;
     }
     let call = async {
@@ -443,7 +445,9 @@ async fn greet(
     check_clone(state, &peer, canonical(address)).await.map_err(refuse)?;
     let conn = make_conn(state, quic, exporter, &peer, true);
     admit(state, &conn).map_err(refuse)?;
-    state.observed(peer.observed);
+    if !conn.is_relayed() {
+        state.observed(peer.observed);
+    }
     Ok(peer.node)
 }
 

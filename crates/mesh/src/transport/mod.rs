@@ -9,6 +9,7 @@ pub mod handshake;
 pub mod pool;
 pub(crate) mod pre_auth;
 pub(crate) mod refusals;
+pub(crate) mod relay;
 pub(crate) mod runtime;
 pub mod side_path;
 pub(crate) mod stream;

@@ -75,6 +75,8 @@ pub(crate) struct Conn {
     pub(crate) name: String,
     pub(crate) session: u64,
     pub(crate) remote: SocketAddr,
+    /// Where the peer sees this node.
+    pub(crate) observed: SocketAddr,
     pub(crate) outbound: bool,
     pub(crate) since: Instant,
     pub(crate) quic: quinn::Connection,
@@ -110,6 +112,7 @@ impl Conn {
             name: peer.name.clone(),
             session: peer.session,
             remote,
+            observed: peer.observed,
             outbound,
             proof: peer.proof,
             exporter,
@@ -119,6 +122,11 @@ impl Conn {
             going: FrameBudget::default(),
             silence: Mutex::new(Silence::new(Instant::now())),
         }
+    }
+
+    /// Its packets go through another agent.
+    pub(crate) fn is_relayed(&self) -> bool {
+        self.remote.ip() == weft_proto::names::virtual_address(&self.node.0)
     }
 
     /// True if the peer has let this node in for sure.
@@ -258,7 +266,13 @@ impl Pool {
     pub(crate) fn admit(&mut self, me: NodeId, conn: &Arc<Conn>, limit: usize) -> Admit {
         if let Some(old) = self.get(conn.node) {
             let simultaneous = old.session == conn.session && old.since.elapsed() < SIMULTANEOUS;
-            return match tie_break(me, conn.node, old.outbound, conn.outbound, simultaneous) {
+            let keep = match (old.is_relayed(), conn.is_relayed()) {
+                // Only direct connections can relay, and the two would soon have none.
+                (false, true) if old.session == conn.session => Keep::Old,
+                (true, false) => Keep::New,
+                _ => tie_break(me, conn.node, old.outbound, conn.outbound, simultaneous),
+            };
+            return match keep {
                 Keep::Old => Admit::Duplicate,
                 Keep::New => {
                     conn.touch();

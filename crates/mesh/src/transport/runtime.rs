@@ -90,13 +90,15 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        let length = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
+        let packets = transmit.contents.chunks(length);
+        if self.side_path.divert(transmit.destination, packets.clone()) {
+            return Ok(());
+        }
         // It fails only for want of room.
         let result = self.state.send(self.io.get_ref().into(), transmit);
         self.is_full.store(result.is_err(), Ordering::Relaxed);
-        let length = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
-        for packet in transmit.contents.chunks(length) {
-            self.side_path.send(transmit.destination, packet);
-        }
+        self.side_path.copy(transmit.destination, packets);
         result
     }
 

@@ -86,6 +86,7 @@ pub(super) fn message(bytes: &[u8]) {
         Hello HelloAck Failure Ack Swim Rumor SyncSummary SyncLeaves SyncPart SyncPartReply
         LedgerHead LedgerPull LedgerDelta LedgerSnapshot Raft RaftReply FoundingAsk FoundingState
         Propose ProposeReply Donate DonateReply Echo HolderAsk HolderReply TunnelKeyAsk TunnelKeys
+        Relayed DialBack DialBackReply EndpointAsk Endpoints
         TunnelPause TunnelPort SummaryAsk Summary TakeoverAsk TakeoverReply
     }
     // The seeds have one of every kind: none is forgotten here.

@@ -1,0 +1,144 @@
+//! Nodes behind home routers. The mesh needs no WireGuard; pods' packets do.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use weft_proto::api::{ClusterStatus, Health, Reason};
+use weft_tests::conditions::found;
+use weft_tests::pinger::Pinger;
+use weft_tests::pod::wait_all_reach;
+use weft_tests::sites::{Ports, Router};
+use weft_tests::stream::bulk;
+use weft_tests::{Cluster, Node, Result, wait_until};
+
+/// Also for an emulated processor.
+const PATIENCE: Duration = Duration::from_secs(180);
+
+/// Node 1 is reachable, and all that the others know.
+fn start(mode: &str, sites: &[(&[usize], Ports)]) -> Result<(Cluster, Vec<Router>)> {
+    let nodes = 1 + sites.iter().map(|(nodes, _)| nodes.len()).sum::<usize>();
+    let builder = Cluster::builder().nodes(nodes).peers(1).env("ENCRYPTION", mode);
+    let mut cluster = builder.env("PASSWORD", "a key for tests only").stopped().start()?;
+    let router = |(nodes, ports): &(&[usize], Ports)| Router::before(&mut cluster, nodes, *ports);
+    let routers = sites.iter().map(router).collect::<Result<_>>()?;
+    start_agents(&mut cluster)?;
+    Ok((cluster, routers))
+}
+
+/// Node 1 founds the cluster alone.
+fn start_agents(cluster: &mut Cluster) -> Result {
+    let others = 2..=cluster.nodes().len();
+    cluster.node_mut(1).start()?;
+    cluster.node_mut(1).wait_ready(PATIENCE)?;
+    others.clone().try_for_each(|number| cluster.node_mut(number).start())?;
+    others
+        .into_iter()
+        .try_for_each(|number| cluster.node_mut(number).wait_ready(PATIENCE).map(drop))
+}
+
+/// Every agent answers every other's question.
+fn wait_all_answer(cluster: &Cluster) -> Result<Duration> {
+    wait_until("all agents to answer each other", PATIENCE, || {
+        for node in cluster.nodes() {
+            let all: ClusterStatus =
+                serde_json::from_str(&node.request("GET", "/v1/cluster", b"")?.text())?;
+            let silent: Vec<_> =
+                all.nodes.iter().filter(|it| !it.answers).map(|it| &it.name).collect();
+            ensure!(silent.is_empty(), "{} misses {silent:?}", node.plan.name);
+            ensure!(all.nodes.len() == cluster.nodes().len(), "{} knows too few", node.plan.name);
+        }
+        Ok(true)
+    })
+}
+
+fn is_behind_nat(node: &Node) -> bool {
+    node.spec().state_dir().join("behind-nat").exists()
+}
+
+#[test]
+fn ten_agents_in_four_sites_form_one_cluster() -> Result {
+    let began = Instant::now();
+    let sites =
+        [(&[2, 3, 4][..], Ports::Kept), (&[5, 6, 7], Ports::Kept), (&[8, 9, 10], Ports::Random)];
+    let (mut cluster, routers) = start("prefer", &sites)?;
+    wait_all_answer(&cluster)?;
+    println!("all pairs of agents after {:?}", began.elapsed());
+    ensure!(!is_behind_nat(cluster.node(1)) && cluster.nodes()[1..].iter().all(is_behind_nat));
+    ensure!(cluster.node(1).counted("packets_relayed")? > 0);
+    let pods = cluster.add_pods(1)?;
+    cluster.assert_unique(&pods)?;
+    cluster.wait_one_ledger()?;
+    for node in cluster.nodes() {
+        wait_until("a route to every node, and no twin", PATIENCE, || {
+            let status = node.status()?;
+            Ok(found(&status, &Reason::PeerIsSelf).is_none() && status.dataplane.routes >= 9)
+        })?;
+    }
+    routers[0].restart_as(200)?;
+    println!("a router has a new address: all pairs after {:?}", wait_all_answer(&cluster)?);
+    cluster.node_mut(5).restart()?;
+    println!("an agent has restarted: all pairs after {:?}", wait_all_answer(&cluster)?);
+    cluster.node_mut(1).restart()?;
+    println!("the relay has restarted: all pairs after {:?}", wait_all_answer(&cluster)?);
+    Ok(())
+}
+
+/// As where a firewall masquerades in one direction, and routes in both.
+#[test]
+fn a_node_that_is_reached_at_its_own_address_keeps_it() -> Result {
+    let mut cluster =
+        Cluster::builder().nodes(2).peers(1).env("ENCRYPTION", "prefer").stopped().start()?;
+    let (own, gateway) = (cluster.node(2).plan.address, cluster.plan.gateway.to_string());
+    let other = format!("{}.200", gateway.rsplit_once('.').context("no IPv4")?.0);
+    cluster.node(1).netns().ip(&format!("route add {other} via {own}\n"))?;
+    cluster.node(2).exec(&["nft", &format!(
+        "table ip hide {{ chain out {{ type nat hook postrouting priority 90; udp dport 6783 snat to {other}:7000; }}; }}"
+    )])?;
+    start_agents(&mut cluster)?;
+    cluster.node(2).wait_log(&["reached at its own address"], PATIENCE)?;
+    ensure!(!is_behind_nat(cluster.node(2)));
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs WireGuard: make test-encryption"]
+fn with_encryption_pods_reach_each_other_through_routers() -> Result {
+    let began = Instant::now();
+    let sites = [(&[2, 3][..], Ports::Kept), (&[4], Ports::Kept), (&[5], Ports::Random)];
+    let (mut cluster, routers) = start("require", &sites)?;
+    let pods = cluster.add_pods(1)?;
+    let logs = |cluster: &Cluster| cluster.nodes().iter().map(Node::log_tail).collect::<String>();
+    wait_all_reach(&pods, PATIENCE).with_context(|| logs(&cluster))?;
+    println!("all pairs of pods after {:?}", began.elapsed());
+    // Within a site and between routers that keep ports, packets need no relay.
+    let took = wait_until("direct tunnels where they can be, and all well", PATIENCE, || {
+        let status = cluster.node(2).status()?;
+        let members = status.mesh.members.iter();
+        let relayed: Vec<_> =
+            members.filter_map(|it| Some((&*it.name, it.via.as_deref()?))).collect();
+        ensure!(relayed == [("n5", "n1")], "{relayed:?}");
+        ensure!(status.health == Health::Ok, "{:?}", status.conditions);
+        Ok(true)
+    })?;
+    println!("direct where possible {took:?} later");
+    for to in [3, 4] {
+        bulk(&pods[1], &pods[to], 200_000)?;
+        ensure!(pods[1].ping_whole(pods[to].address(), pods[1].mtu()?)??, "a packet of full size");
+    }
+
+    let ping = |to: usize| Pinger::start(&pods[1], pods[to].address(), Duration::from_millis(50));
+    let pings = [ping(0)?, ping(3)?, ping(4)?];
+    cluster.node_mut(2).kill9()?;
+    cluster.node_mut(2).start()?;
+    cluster.node_mut(2).wait_ready(PATIENCE)?;
+    wait_all_answer(&cluster)?;
+    for ping in pings {
+        let stats = ping.stop()?;
+        ensure!(stats.lost.is_empty(), "a restart: {stats:?}");
+    }
+
+    routers[0].restart_as(200)?;
+    let took = wait_all_reach(&pods, PATIENCE).with_context(|| logs(&cluster))?;
+    println!("a router has a new address: all pairs after {took:?}");
+    Ok(())
+}
