@@ -66,6 +66,14 @@ impl Router {
         Ok(Self { netns, gateway })
     }
 
+    /// The ports of mesh and encryption lead to the first node.
+    pub fn forward_ports(&self) -> Result<()> {
+        let rules = "insert rule ip home through ct status dnat accept; \
+             add chain ip home ports { type nat hook prerouting priority -100; }; \
+             add rule ip home ports iifname wan udp dport { 6783, 6786 } dnat to 192.168.1.21";
+        self.netns.exec(&["nft", rules]).map(drop)
+    }
+
     /// It forgets all connections, and comes back as host `host` of the underlay.
     pub fn restart_as(&self, host: u8) -> Result<()> {
         let [a, b, c, _] = self.gateway.octets();

@@ -222,9 +222,15 @@ impl App {
         }
     }
 
-    /// Where the voters' meshes are.
+    /// Where the voters' meshes are. Nobody reaches one behind NAT: others stand in for it.
     fn voter_contacts(&self) -> Vec<String> {
-        self.contacts(|record| record.raft_id.is_some())
+        let is_voter = |record: &NodeRecord| record.raft_id.is_some();
+        if self.contacts(|record| is_voter(record) && record.is_behind_nat()).is_empty() {
+            return self.contacts(is_voter);
+        }
+        let mut reachable = self.contacts(|record| !record.is_behind_nat());
+        reachable.truncate(contacts::ENOUGH);
+        if reachable.is_empty() { self.contacts(is_voter) } else { reachable }
     }
 
     /// A member of this node's cluster, itself perhaps, lives at one of these places.

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use weft_proto::api::{ClusterStatus, Health, Reason};
+use weft_tests::apiserver::objects;
 use weft_tests::conditions::found;
 use weft_tests::pinger::Pinger;
 use weft_tests::pod::wait_all_reach;
@@ -81,6 +82,55 @@ fn ten_agents_in_four_sites_form_one_cluster() -> Result {
     cluster.node_mut(1).restart()?;
     println!("the relay has restarted: all pairs after {:?}", wait_all_answer(&cluster)?);
     Ok(())
+}
+
+/// A newcomer has only the addresses that the API server gives it.
+#[test]
+fn on_kubernetes_nothing_but_encryption_is_set() -> Result {
+    let mut cluster =
+        Cluster::builder().nodes(5).kubernetes().env("ENCRYPTION", "prefer").stopped().start()?;
+    for nodes in [[2, 3], [4, 5]] {
+        Router::before(&mut cluster, &nodes, Ports::Kept)?;
+    }
+    for node in cluster.nodes() {
+        cluster.api()?.put(&objects::node(&node.plan.name, node.plan.address))?;
+    }
+    for number in 1..=5 {
+        cluster.node_mut(number).start()?;
+        cluster.node_mut(number).wait_ready(PATIENCE)?;
+    }
+    wait_all_answer(&cluster)?;
+    wait_until("three voters, and contacts that all reach", PATIENCE, || {
+        let status = cluster.node(1).status()?;
+        let voters = status.consensus.voters.len();
+        for node in cluster.nodes() {
+            let status = node.status()?;
+            // This kernel may have no WireGuard.
+            let excused = [Reason::NoEncryption, Reason::DataPath, Reason::PeerUnencrypted];
+            let mut faults = status.conditions.iter().filter(|it| it.health != Health::Ok);
+            ensure!(faults.all(|it| excused.contains(&it.reason)), "{:?}", status.conditions);
+            let failed = status.mesh.connections.iter().find(|it| !it.is_established());
+            ensure!(failed.is_none(), "{} calls in vain: {failed:?}", node.plan.name);
+        }
+        Ok(voters >= 3)
+    })
+    .map(drop)
+}
+
+/// As in a cloud, where a node has a private address and a public one leads to it.
+#[test]
+fn the_reachable_node_may_itself_be_behind_a_router() -> Result {
+    let builder = Cluster::builder().peers(1).node_env(1, "KUBE_PEERS", "");
+    let mut cluster = builder.env("ENCRYPTION", "prefer").stopped().start()?;
+    let routers = (1..=3).map(|number| Router::before(&mut cluster, &[number], Ports::Kept));
+    routers.collect::<Result<Vec<_>>>()?[0].forward_ports()?;
+    start_agents(&mut cluster)?;
+    wait_all_answer(&cluster)?;
+    wait_until("all to know that they are behind NAT", PATIENCE, || {
+        Ok(cluster.nodes().iter().all(is_behind_nat))
+    })?;
+    cluster.node_mut(1).restart()?;
+    wait_all_answer(&cluster).map(drop)
 }
 
 /// As where a firewall masquerades in one direction, and routes in both.
