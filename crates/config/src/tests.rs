@@ -90,6 +90,7 @@ const WRONG: &[(&str, &[&str])] = &[
     ("MESH_PORT", &["0", "65536", "x", "6785"]),
     ("VXLAN_PORT", &["0", "65536", "x", "6783", "6785"]),
     ("DIRECT_ROUTING", &["2"]),
+    ("DETOURS", &["2"]),
     ("ENCRYPTION", &["on", "1", "required"]),
     ("ENCRYPTION_PORT", &["0", "65536", "x"]),
     ("CNI_CONF_DIR", &["relative"]),
