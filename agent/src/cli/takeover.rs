@@ -38,7 +38,7 @@ struct Stop {
 
 /// `agent takeover --check`. Exit code 1 if something is in the way.
 pub(super) fn check(client: &Client, names: &Names, output: Output) -> anyhow::Result<ExitCode> {
-    let mut nodes = look(client)?;
+    let mut nodes = fetch_progress(client)?;
     refuse_unknown(&nodes, names)?;
     nodes.retain(|node| names.is_empty() || names.contains(&node.name));
     let text = match output {
@@ -57,7 +57,7 @@ pub(super) fn go(
     wish: Takeover,
     output: Output,
 ) -> anyhow::Result<ExitCode> {
-    let nodes = look(client)?;
+    let nodes = fetch_progress(client)?;
     refuse_unknown(&nodes, names)?;
     let mut say = |text: String| match output {
         Output::Text => Out::default().text(&text),
@@ -98,7 +98,7 @@ pub(super) fn go(
             "agent: stopped at {node}: {why}{help}\nthen go on: {}",
             command(&names, wish)
         ));
-    } else if let Some(next) = screen::next(&look(client)?) {
+    } else if let Some(next) = screen::next(&fetch_progress(client)?) {
         say(next)?;
     }
     Ok(code)
@@ -117,7 +117,7 @@ fn refuse_unknown(nodes: &[NodeTakeover], names: &Names) -> anyhow::Result<()> {
 }
 
 /// All nodes, also if the agent that is asked has just started anew.
-fn look(client: &Client) -> Result<Vec<NodeTakeover>, ClientError> {
+fn fetch_progress(client: &Client) -> Result<Vec<NodeTakeover>, ClientError> {
     patiently(|| client.get_json("/v1/takeover"))
 }
 

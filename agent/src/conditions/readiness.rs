@@ -6,7 +6,7 @@ use crate::conditions::refused;
 use crate::daemon::App;
 use crate::daemon::status::unwritable;
 use weft_cluster::leases::{ASKING, Gate, LeaseStats};
-use weft_dataplane::wireguard::Told;
+use weft_dataplane::wireguard::WireGuardReport;
 use weft_host::lock;
 use weft_mesh::Refusal;
 use weft_proto::settings::EncryptionMode;
@@ -37,7 +37,7 @@ impl App {
             let why = data.errors.first().cloned();
             awaited.push(why.unwrap_or_else(|| "the data plane is not set up yet".to_owned()));
         }
-        let told = self.encrypting.told();
+        let told = self.encrypting.report();
         let cut_off = told.and_then(|told| cut_off(self.config.encryption, &told));
         let connectivity = own && data.in_sync && cut_off.is_none();
         if let Some((why, passes)) = cut_off {
@@ -75,7 +75,7 @@ fn not_joined(refusals: &[Refusal], waiting: Option<String>) -> String {
 
 /// Where nothing may go in the clear, the pods of a node without a key reach no other node, also
 /// those that run. Why there is none, and whether that passes by itself.
-fn cut_off(mode: EncryptionMode, told: &Told) -> Option<(String, bool)> {
+fn cut_off(mode: EncryptionMode, told: &WireGuardReport) -> Option<(String, bool)> {
     if mode != EncryptionMode::Require || told.key.is_some() {
         return None;
     }
@@ -127,16 +127,16 @@ mod tests {
     #[test]
     fn a_node_that_has_to_encrypt_and_cannot_is_cut_off() {
         let why = condition(Reason::NoEncryption, "no WireGuard".to_owned(), "");
-        let unable = Told { conditions: vec![why], ..Told::default() };
+        let unable = WireGuardReport { conditions: vec![why], ..WireGuardReport::default() };
         assert_eq!(
             cut_off(EncryptionMode::Require, &unable),
             Some(("no WireGuard".to_owned(), false))
         );
         assert_eq!(cut_off(EncryptionMode::Prefer, &unable), None, "packets go in the clear");
-        let starting = cut_off(EncryptionMode::Require, &Told::default());
+        let starting = cut_off(EncryptionMode::Require, &WireGuardReport::default());
         assert!(starting.is_some_and(|(_, passes)| passes));
         // Something about one peer, perhaps.
-        let able = Told { key: Some([1; 32]), ..unable };
+        let able = WireGuardReport { key: Some([1; 32]), ..unable };
         assert_eq!(cut_off(EncryptionMode::Require, &able), None);
     }
 

@@ -75,7 +75,8 @@ pub(crate) fn conditions(
         refusals.iter().any(|r| r.keyless && Some(r.address.ip()) == at)
     };
     let each = groups.into_iter();
-    each.filter_map(|((culprit, _), group)| told(culprit, &group, keyless(&group), here)).collect()
+    each.filter_map(|((culprit, _), group)| group_condition(culprit, &group, keyless(&group), here))
+        .collect()
 }
 
 fn culprit(refusal: &Refusal, here: &Here<'_>, decides: bool) -> Culprit {
@@ -95,7 +96,12 @@ fn member(refusal: &Refusal, here: &Here<'_>) -> Option<String> {
     refusal.node.filter(|_| refusal.code != Failure::CLONE).and_then(here.member)
 }
 
-fn told(culprit: Culprit, group: &[&Refusal], keyless: bool, here: &Here<'_>) -> Option<Condition> {
+fn group_condition(
+    culprit: Culprit,
+    group: &[&Refusal],
+    keyless: bool,
+    here: &Here<'_>,
+) -> Option<Condition> {
     let first = group.first()?;
     let names: Vec<String> = group.iter().map(|refusal| name(refusal, here)).collect();
     let about: Vec<String> = match culprit {

@@ -254,7 +254,7 @@ impl Backend for App {
         &self,
         node: Option<String>,
     ) -> BoxFuture<'_, Result<Vec<NodeTakeover>, BackendError>> {
-        Box::pin(async move { steering::look(self, node.as_deref()).await })
+        Box::pin(async move { steering::collect_progress(self, node.as_deref()).await })
     }
 
     fn steer_takeover(

@@ -102,7 +102,7 @@ impl State {
         long_ago || self.trouble.is_some() || !room.is_some_and(|room| room.is_plenty())
     }
 
-    fn look(&mut self, dir: &Path, now: Instant) {
+    fn check(&mut self, dir: &Path, now: Instant) {
         let room = DiskUsage::of(dir);
         if self.is_due(room, now) {
             self.tried = Some(now);
@@ -132,7 +132,7 @@ pub(crate) async fn watch(app: &App) {
     loop {
         let dir = app.config.state_dir.clone();
         let looked = machine::blocking(move || {
-            state.look(&dir, Instant::now());
+            state.check(&dir, Instant::now());
             state
         });
         state = looked.await.unwrap_or_default();
@@ -175,13 +175,13 @@ mod tests {
     fn what_is_tried_leaves_nothing_behind() {
         let dir = TempDir::new();
         let mut state = State::default();
-        state.look(&dir, Instant::now());
+        state.check(&dir, Instant::now());
         assert_eq!(state.condition(), None);
         assert_eq!((run_dir(&dir), fs::read_dir(&*dir).unwrap().count()), (None, 0));
         assert!(DiskUsage::of(&dir).is_some());
         // As with a directory that another user has: root may still do it.
         fs::set_permissions(&*dir, fs::Permissions::from_mode(0o500)).unwrap();
-        state.look(&dir, Instant::now() + TRY);
+        state.check(&dir, Instant::now() + TRY);
         assert_eq!(state.condition().is_some(), !nix::unistd::geteuid().is_root());
     }
 

@@ -33,7 +33,7 @@ pub(crate) async fn follow(app: Arc<App>) {
         }
         tokio::time::sleep(if key.is_some() == name.is_some() { LOOK } else { SOON }).await;
         if let Some(file) = &mut file {
-            file.look(&app).await;
+            file.reload(&app).await;
         }
     }
 }
@@ -46,7 +46,7 @@ struct Followed {
 }
 
 impl Followed {
-    async fn look(&mut self, app: &App) {
+    async fn reload(&mut self, app: &App) {
         let path = self.path.clone();
         let read = machine::blocking(move || key_file(&ProcessEnv, &path)).await;
         match read.unwrap_or_else(|e| Err(e.to_string())) {

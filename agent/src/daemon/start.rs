@@ -472,7 +472,7 @@ fn spawn_tasks(
     spawn_in(tasks, follow::run(Arc::clone(app)));
     let (net, here): (Arc<dyn PeerNet>, _) = (Arc::new(app.mesh.clone()), Arc::clone(app));
     let mtu = move || here.dataplane.mtu();
-    spawn_in(tasks, publish_record::tell(Arc::clone(&app.ipam), app.consensus.clone(), net, mtu));
+    spawn_in(tasks, publish_record::run(Arc::clone(&app.ipam), app.consensus.clone(), net, mtu));
     spawn_in(tasks, duplicate_identity::watch(Arc::clone(app), guard));
     spawn_in(tasks, own_address::hold(Arc::clone(app)));
     spawn_in(tasks, key_file::follow(Arc::clone(app)));
@@ -496,7 +496,7 @@ fn spawn_tasks(
     spawn_in(tasks, remote_pod_lookup::ask(Arc::clone(app)));
     spawn_in(tasks, policy_feed::run(Arc::clone(app)));
     spawn_in(tasks, policy_feed::keep(Arc::clone(app)));
-    spawn_in(tasks, policy_feed::tell(Arc::clone(app)));
+    spawn_in(tasks, policy_feed::publish_problems(Arc::clone(app)));
 }
 
 /// Consensus ends first: while it stops, it still needs the mesh.

@@ -87,7 +87,7 @@ impl StartingServer {
         let telling = backend.kube.clone().map(|kube| {
             let here = Arc::clone(&backend);
             let told = move || (here.conditions(), HOLD);
-            spawn(publish_events::tell(Emitter::new(kube), told))
+            spawn(publish_events::publish(Emitter::new(kube), told))
         });
         Ok(Self { backend, close, serving, telling })
     }
@@ -214,7 +214,7 @@ impl Backend for StartingBackend {
         &self,
         node: Option<String>,
     ) -> BoxFuture<'_, Result<Vec<NodeTakeover>, BackendError>> {
-        Box::pin(async move { steering::look(self, node.as_deref()).await })
+        Box::pin(async move { steering::collect_progress(self, node.as_deref()).await })
     }
 
     fn steer_takeover(

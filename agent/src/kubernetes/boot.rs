@@ -428,7 +428,7 @@ impl Memory {
     }
 
     /// Looks once and decides.
-    pub(crate) async fn look(
+    pub(crate) async fn decide(
         &mut self,
         kube: &Kube,
         me: &Me,
@@ -465,7 +465,7 @@ impl Memory {
         let waits = |what: &'static str| move |e: KubeError| Wait::of(kube, what, &e);
         loop {
             let (seen, step) =
-                self.look(kube, &me).await.map_err(waits("who founds the cluster"))?;
+                self.decide(kube, &me).await.map_err(waits("who founds the cluster"))?;
             match step {
                 Step::Create(record) | Step::Replace(record) => {
                     self.write(kube, seen.as_ref(), &record)

@@ -56,7 +56,7 @@ async fn follow(app: &Arc<App>, wired: &Wired) {
         // The watch lives as long as the vote.
         tokio::select! {
             () = wired.kube.watch_nodes(&nodes) => {}
-            () = look(app, wired, &nodes) => {}
+            () = watch_nodes(app, wired, &nodes) => {}
             () = stays::watch(app, wired, &nodes) => {}
         }
         wired.departed().pause();
@@ -66,14 +66,14 @@ async fn follow(app: &Arc<App>, wired: &Wired) {
 }
 
 /// Until the vote is lost, or these are another cluster's Nodes.
-async fn look(app: &Arc<App>, wired: &Wired, nodes: &Mutex<Nodes>) {
+async fn watch_nodes(app: &Arc<App>, wired: &Wired, nodes: &Mutex<Nodes>) {
     let (mut refused, told) = (Refused::default(), Mutex::default());
     while app.has_vote() && !wired.is_astray() {
-        let nodes = lock(nodes).look();
+        let nodes = lock(nodes).snapshot();
         let (verdict, news) = {
             let mut departed = wired.departed();
             let (name, members) = (wired.kube.node_name(), app.members());
-            let verdict = departed.look(&nodes, name, &members, Instant::now());
+            let verdict = departed.evaluate(&nodes, name, &members, Instant::now());
             let news = *departed.had_node() != wired.store.get().had_node;
             (verdict, news.then(|| departed.had_node().clone()))
         };

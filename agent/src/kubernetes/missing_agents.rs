@@ -10,13 +10,13 @@ use weft_mesh::net::PeerNet;
 pub(crate) async fn run(app: Arc<App>) {
     let Some(wired) = &app.kubernetes else { return std::future::pending().await };
     // Whose Nodes these are is not known before the record was seen.
-    let members = || app.heard().filter(|_| !wired.is_astray());
+    let members = || app.cluster_members().filter(|_| !wired.is_astray());
     watch(&wired.kube, &wired.events, app.me, Times::default(), members).await;
 }
 
 impl App {
     /// The members of this node's cluster; `None` if it is none of them.
-    fn heard(&self) -> Option<Members> {
+    fn cluster_members(&self) -> Option<Members> {
         let (view, ledger) = (self.mesh.view(), self.consensus.ledger());
         ledger.member(self.me)?;
         let mut heard = Members::default();

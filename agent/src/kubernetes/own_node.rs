@@ -91,7 +91,7 @@ impl Seen {
 }
 
 /// Reads the Node, and writes there what differs. `ready`: a pod could start here.
-pub(crate) async fn look(
+pub(crate) async fn reconcile(
     app: &App,
     wired: &Wired,
     seen: &mut Seen,
@@ -106,7 +106,7 @@ pub(crate) async fn look(
     app.condition(Reason::NodeMissing, None);
     let now = Instant::now();
     let installed = app.config.cni_conf_dir.as_deref().filter(|_| ready);
-    app.condition(Reason::CniUnread, seen.unread.look(&own, installed, now));
+    app.condition(Reason::CniUnread, seen.unread.update(&own, installed, now));
     follow_address(app, wired, &own).await;
     let shut = seen.is_shut(ready, now);
     let network = if ready {
@@ -129,7 +129,7 @@ pub(crate) async fn look(
     };
     kube.patch_own_node(&patch).await?;
     if network == Network::Up && own.was_missed() {
-        tell_of_return(kube, &wired.events).await;
+        report_return(kube, &wired.events).await;
     }
     Ok(())
 }
@@ -167,7 +167,7 @@ fn why_unready(app: &App) -> String {
 }
 
 /// Other nodes have told of this one's silence.
-async fn tell_of_return(kube: &Kube, events: &Emitter) {
+async fn report_return(kube: &Kube, events: &Emitter) {
     tracing::info!("this node was marked as one without an agent: new pods may come again");
     let note = "resolved: weft's agent is back, and new pods can start".to_owned();
     let event = QueuedEvent { reason: DOWN.to_owned(), warning: false, note };

@@ -20,7 +20,7 @@ pub(crate) async fn run(app: Arc<App>) {
     let events = wired.events.clone();
     let app = Arc::clone(&app);
     let random = rand::random();
-    tell(events, move || app.to_be_told(random)).await;
+    publish(events, move || app.to_be_told(random)).await;
 }
 
 impl App {
@@ -47,7 +47,7 @@ fn leave_to_leader(conditions: &mut Vec<Condition>) {
 }
 
 /// Tells what `conditions` yields; what cannot be delivered is told later.
-pub(crate) async fn tell(
+pub(crate) async fn publish(
     events: Emitter,
     conditions: impl Fn() -> (Vec<Condition>, Duration) + Send,
 ) {
@@ -61,7 +61,7 @@ pub(crate) async fn tell(
         let mut failed = false;
         for event in due {
             match events.emit(&node, &event).await {
-                Ok(()) => queue.told(&event, Instant::now()),
+                Ok(()) => queue.delivered(&event, Instant::now()),
                 Err(error) => {
                     tracing::debug!(reason = event.reason, "Event not delivered: {error}");
                     failed = true;

@@ -18,7 +18,7 @@ use weft_kube::KubeError;
 use weft_kube::departed::Member;
 use weft_kube::founding::Record;
 use weft_kube::record::Seen;
-use weft_kube::recovery::{self, Me, Outlook, Step, Survivor, Votes, look, object};
+use weft_kube::recovery::{self, Me, Outlook, Step, Survivor, Votes, assess, object};
 use weft_mesh::net::PeerNet;
 
 /// Between two looks.
@@ -276,7 +276,7 @@ async fn is_lost(
         living: &living.map(|(_, member)| member.record.name.as_str()).collect_tree(),
         nodes: &nodes,
     };
-    match look(votes, seen) {
+    match assess(votes, seen) {
         Outlook::Lost => {}
         outlook => {
             if let Outlook::Silent(names) = outlook {

@@ -66,7 +66,7 @@ struct State {
     next_seldom: Option<Instant>,
     /// How often in a row the endpoints were not told.
     untold: u32,
-    proxy: proxy::Heard,
+    proxy: proxy::LastSettings,
     own_node: own_node::Seen,
 }
 
@@ -95,7 +95,7 @@ pub(crate) async fn run(app: Arc<App>) {
         let silent = apiserver_fallback::silent(&app.config.kubernetes, wired.kube.fallback());
         app.condition(Reason::ServiceSilent, silent);
         // It is on this machine, whatever became of the round.
-        let told = state.proxy.hear(proxy::settings().await, Instant::now());
+        let told = state.proxy.update(proxy::settings().await, Instant::now());
         app.condition(Reason::ClusterCidr, judge::hidden(told, app.consensus.ledger().ranges()));
         let stopped = state.proxy.has_stopped();
         app.condition(Reason::KubeProxySilent, stopped.then(apiserver_fallback::proxy_silent));
@@ -168,7 +168,7 @@ async fn round(
     if !wired.by_list {
         settle(look_for_peers(app, wired, state, local).await)?;
     }
-    settle(own_node::look(app, wired, &mut state.own_node, local.ready, local.cluster).await)?;
+    settle(own_node::reconcile(app, wired, &mut state.own_node, local.ready, local.cluster).await)?;
     // The ledger's, which may have grown.
     let ledger = app.consensus.ledger();
     let now = Instant::now();
@@ -291,7 +291,7 @@ async fn record(
 ) -> Result<(), KubeError> {
     let kube = &wired.kube;
     let me = Me { name: app.config.node_name.clone(), id: app.me, cluster: local.cluster };
-    let (seen, step) = state.record.look(kube, &me).await?;
+    let (seen, step) = state.record.decide(kube, &me).await?;
     if let Some(record) = seen.as_ref().map(|seen| seen.record.clone()) {
         // What this node is known to be a member of, and what it says to others.
         let confirmed =

@@ -26,9 +26,9 @@ const DOUBT: Duration = Duration::from_secs(300);
 
 /// What the Nodes of some members have said.
 #[derive(Debug, Default)]
-struct Told(BTreeMap<NodeId, (Fate, Option<Instant>)>);
+struct Fates(BTreeMap<NodeId, (Fate, Option<Instant>)>);
 
-impl Told {
+impl Fates {
     /// A Node was looked at; `None` if there is none.
     fn note(&mut self, node: NodeId, fate: Option<Fate>, now: Instant) {
         let fate = fate.unwrap_or(Fate::MayGo);
@@ -56,12 +56,12 @@ impl Told {
 
 /// For as long as this node has a vote.
 pub(crate) async fn watch(app: &Arc<App>, wired: &Wired, nodes: &Mutex<Nodes>) {
-    let mut told = Told::default();
+    let mut told = Fates::default();
     let (mut electorate, mut found_at) = (Vec::new(), None::<Instant>);
     loop {
         tokio::time::sleep(GLANCE).await;
         if !app.leads() || !lock(nodes).complete {
-            (told, found_at) = (Told::default(), None);
+            (told, found_at) = (Fates::default(), None);
             continue;
         }
         let now = Instant::now();
@@ -107,7 +107,7 @@ mod tests {
         let start = Instant::now();
         let [server, worker] = [1, 2].map(|n| NodeId([n; 16]));
         let lasting = BTreeSet::from([server]);
-        let mut told = Told::default();
+        let mut told = Fates::default();
         let mut stays = |fate, at| {
             told.note(server, fate, at);
             told.note(worker, fate, at);

@@ -27,7 +27,7 @@ pub(crate) struct Unread(Option<Instant>);
 
 impl Unread {
     /// `installed`: where the configuration is, once there is one.
-    pub(crate) fn look(
+    pub(crate) fn update(
         &mut self,
         node: &Node,
         installed: Option<&Path>,
@@ -85,17 +85,17 @@ mod tests {
         for message in [containerd, crio, debian] {
             let (unready, mut unread) = (node("False", message), Unread::default());
             // Before there is a configuration that is right.
-            assert_eq!(unread.look(&unready, None, at(0)), None);
-            assert_eq!(unread.look(&unready, here, at(90)), None);
-            assert_eq!(unread.look(&unready, here, at(149)), None);
-            let found = unread.look(&unready, here, at(150)).unwrap();
+            assert_eq!(unread.update(&unready, None, at(0)), None);
+            assert_eq!(unread.update(&unready, here, at(90)), None);
+            assert_eq!(unread.update(&unready, here, at(149)), None);
+            let found = unread.update(&unready, here, at(150)).unwrap();
             assert!(found.message.contains("/etc/cni/net.d/10-weft.conflist"), "{found:?}");
             assert!(found.message.contains(message));
-            assert_eq!(unread.look(&node("True", "kubelet is ready"), here, at(160)), None);
-            assert_eq!(unread.look(&unready, here, at(170)), None, "it counts anew");
+            assert_eq!(unread.update(&node("True", "kubelet is ready"), here, at(160)), None);
+            assert_eq!(unread.update(&unready, here, at(170)), None, "it counts anew");
         }
         let other = node("False", "PLEG is not healthy");
         let mut unread = Unread::default();
-        assert!([0, 100].into_iter().all(|s| unread.look(&other, here, at(s)).is_none()));
+        assert!([0, 100].into_iter().all(|s| unread.update(&other, here, at(s)).is_none()));
     }
 }

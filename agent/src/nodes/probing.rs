@@ -171,7 +171,7 @@ async fn probe(app: Arc<App>) {
                     }
                 }
                 drop(probing);
-                app.tell_of_paths(&mut told);
+                app.log_path_changes(&mut told);
             }
         }
     }
@@ -365,7 +365,7 @@ impl App {
     }
 
     /// Logs changes of the set of broken paths.
-    fn tell_of_paths(&self, told: &mut BTreeMap<NodeId, Fault>) {
+    fn log_path_changes(&self, told: &mut BTreeMap<NodeId, Fault>) {
         let now: BTreeMap<NodeId, Fault> =
             self.faults().into_iter().map(|(node, fault, _)| (node, fault)).collect_tree();
         if *told == now {

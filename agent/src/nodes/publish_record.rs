@@ -63,7 +63,7 @@ fn pause(members: usize) -> Duration {
 
 /// Tells the others what they may want to know of this node: at once what they need to
 /// reach it or to ask it for addresses, the rest when it is its turn. Ends with the service.
-pub async fn tell(
+pub async fn run(
     ipam: Arc<IpamService>,
     consensus: ConsensusHandle,
     net: Arc<dyn PeerNet>,

@@ -35,9 +35,9 @@ pub(crate) async fn run(app: Arc<App>) {
         while let Some(Ok(node)) = errands.try_join_next() {
             busy.remove(&node);
         }
-        let Some(told) = app.encrypting.told() else { continue };
+        let Some(told) = app.encrypting.report() else { continue };
         let lost = app.lost_peers(&app.mesh.view());
-        let due = app.encrypting.pauses().look(&told.live, &lost);
+        let due = app.encrypting.pauses().due_peers(&told.live, &lost);
         let mut due: Vec<NodeId> = due.into_iter().collect();
         // If there are too many, they take turns.
         due.shuffle(&mut rand::rng());

@@ -70,12 +70,12 @@ impl Hold {
     /// the agent is up, and then no later look would tell that the old one was ever there.
     pub(crate) fn new(chosen: Option<&IpAddr>, seen: &Seen) -> Self {
         let mut hold = Self::default();
-        hold.look(chosen, seen, false);
+        hold.update(chosen, seen, false);
         hold
     }
 
     /// Takes in one look. `mute`: other nodes are alive, and none answers through its tunnel.
-    fn look(&mut self, old: Option<&IpAddr>, seen: &Seen, mute: bool) {
+    fn update(&mut self, old: Option<&IpAddr>, seen: &Seen, mute: bool) {
         let is_in = |all: &[IpAddr]| old.is_some_and(|old| all.contains(old));
         let (there, steady) = (is_in(&seen.all), is_in(&seen.steady));
         if there {
@@ -204,7 +204,7 @@ pub(crate) async fn watch(app: Arc<App>, mut hold: Hold) {
     loop {
         aligned_timer::wait(LOOK).await;
         let mut machine = Seen::of(&app.dataplane);
-        hold.look(old, &machine, app.has_only_dead_paths());
+        hold.update(old, &machine, app.has_only_dead_paths());
         // A life that began without the Node's address takes it as soon as it is back.
         let wired = app.kubernetes.as_ref().filter(|_| app.config.node_ip.is_none());
         let regained = wired.and_then(|wired| wired.regained(&app.overlay.underlay, &machine.all));
@@ -308,7 +308,7 @@ mod tests {
         let mut hold = Hold::new(Some(&modem), &seen(&[modem], &[modem], &[modem]));
         let mut look = |mute| {
             let both = seen(&[wire], &[wire], &[modem, wire]);
-            hold.look(Some(&modem), &both, mute);
+            hold.update(Some(&modem), &both, mute);
             moved(&[modem], hold.is_held(), false, &both)
         };
         assert!((1..IDLE).all(|_| look(true).is_none()), "it may still be found");
@@ -326,13 +326,13 @@ mod tests {
             hold.successors(Some(&old), routed.to_vec(), |_| false)
         };
         assert!(successors(&hold, &[new]).is_empty(), "the old one was never there");
-        hold.look(Some(&old), &seen(&[old], &[old], &[old, other]), false);
+        hold.update(Some(&old), &seen(&[old], &[old], &[old, other]), false);
         assert!(successors(&hold, &[new]).is_empty(), "it is there");
         let without = seen(&[], &[], &[other, new]);
-        hold.look(Some(&old), &without, false);
+        hold.update(Some(&old), &without, false);
         assert_eq!(successors(&hold, &[other, new]), [new], "the other has another network");
         assert!(successors(&hold, &[made_up, v6]).is_empty(), "DHCP has not answered yet");
-        (0..GONE).for_each(|_| hold.look(Some(&old), &without, false));
+        (0..GONE).for_each(|_| hold.update(Some(&old), &without, false));
         assert_eq!(successors(&hold, &[other, v6]), [other, v6], "better than none");
     }
 
@@ -345,8 +345,8 @@ mod tests {
         let with = |all: &[IpAddr]| seen(&[old], &[old], all);
         let after = |looks: &[Seen]| {
             let mut hold = Hold::new(Some(&old), &with(&[old, other]));
-            looks.iter().for_each(|seen| hold.look(Some(&old), seen, false));
-            hold.look(Some(&old), &seen(&[], &[], &[other, new]), false);
+            looks.iter().for_each(|seen| hold.update(Some(&old), seen, false));
+            hold.update(Some(&old), &seen(&[], &[], &[other, new]), false);
             let found = hold.successors(Some(&old), vec![other, new], |_| false);
             moved(&[old], hold.is_held(), false, &seen(&found, &found, &[other, new]))
         };
@@ -373,12 +373,12 @@ mod tests {
 
         let mut hold = Hold::new(Some(&floating), &seen(&[], &[], &[floating, own]));
         let gone = seen(&[], &[], &[own]);
-        hold.look(Some(&floating), &gone, false);
+        hold.update(Some(&floating), &gone, false);
         let next = |hold: &Hold, near| hold.successors(Some(&floating), vec![own], |_| near);
         assert_eq!((next(&hold, true), next(&hold, false)), (vec![own], vec![]));
         // Where each node is behind a router of its own, the tunnels tell: others live, and none
         // answers.
-        (0..IDLE).for_each(|_| hold.look(Some(&floating), &gone, true));
+        (0..IDLE).for_each(|_| hold.update(Some(&floating), &gone, true));
         assert_eq!(next(&hold, false), [own]);
     }
 

@@ -22,7 +22,7 @@ use weft_dataplane::DataplaneError;
 use weft_dataplane::desired::condition;
 use weft_dataplane::intent::PeerIntent;
 use weft_dataplane::wireguard::{
-    self, Endpoint, Peer, Told, Wanted, WireGuardDriver, WireGuardHandle,
+    self, Endpoint, Peer, Wanted, WireGuardDriver, WireGuardHandle, WireGuardReport,
 };
 use weft_host::active_since::ActiveSince;
 use weft_host::lock;
@@ -66,7 +66,7 @@ impl Encrypting {
         mesh.register(Exchange::KINDS, &service);
         if mode == EncryptionMode::Off {
             // An earlier life may have said otherwise.
-            exchange.say(None, port);
+            exchange.announce(None, port);
             if nix::net::if_::if_nametoindex(WIREGUARD).is_err() {
                 return Ok(Self { exchange, pauses, kernel: None, guesses: Mutex::default() });
             }
@@ -92,18 +92,18 @@ impl Encrypting {
     }
 
     /// What the kernel's side has to say, if there is one.
-    pub(crate) fn told(&self) -> Option<Arc<Told>> {
-        self.kernel.as_ref().map(WireGuardHandle::told)
+    pub(crate) fn report(&self) -> Option<Arc<WireGuardReport>> {
+        self.kernel.as_ref().map(WireGuardHandle::report)
     }
 
     /// Why not all is as it should be there.
     pub(crate) fn conditions(&self) -> Vec<Condition> {
-        self.told().map(|told| told.conditions.clone()).unwrap_or_default()
+        self.report().map(|told| told.conditions.clone()).unwrap_or_default()
     }
 
     /// Changes that it had to put right.
     pub(crate) fn repairs(&self) -> u64 {
-        self.told().map_or(0, |told| told.repairs)
+        self.report().map_or(0, |told| told.repairs)
     }
 }
 
@@ -224,10 +224,10 @@ pub(crate) async fn follow(app: Arc<App>) {
     let mut known: Option<Known> = None;
     let mut clear = Clear::default();
     loop {
-        let told = kernel.told();
+        let told = kernel.report();
         // Without a key, and without a reason for that, the device is still being made.
         if told.key.is_some() || !told.conditions.is_empty() {
-            exchange.say(told.key, port);
+            exchange.announce(told.key, port);
         }
         let view = app.mesh.view();
         let lost = app.lost_peers(&view);
@@ -328,7 +328,7 @@ fn mark(
 }
 
 impl App {
-    fn unencrypted(&self, clear: &Clear, told: &Told) -> Option<Condition> {
+    fn unencrypted(&self, clear: &Clear, told: &WireGuardReport) -> Option<Condition> {
         // Without one it is this node that cannot, and the kernel's side says why.
         told.key?;
         let (view, exchange) = (self.mesh.view(), &self.encrypting.exchange);
@@ -359,7 +359,7 @@ impl App {
             EncryptionMode::Prefer => "prefer",
             EncryptionMode::Require => "require",
         };
-        let told = self.encrypting.told()?;
+        let told = self.encrypting.report()?;
         let peers = Arc::clone(&lock(&self.overlay.routes).peers);
         Some(EncryptionStatus { mode: mode.to_owned(), ..mark(members, &peers, &told.live) })
     }

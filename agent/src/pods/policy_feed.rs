@@ -71,7 +71,7 @@ pub(crate) async fn keep(app: Arc<App>) {
 
 /// Tells problems of policies as Events on them. Every node sees the same ones:
 /// the leader of the ledger speaks for all.
-pub(crate) async fn tell(app: Arc<App>) {
+pub(crate) async fn publish_problems(app: Arc<App>) {
     let (Some(engine), Some(wired)) = (&app.policy, &app.kubernetes) else {
         return std::future::pending().await;
     };
@@ -98,7 +98,7 @@ pub(crate) async fn tell(app: Arc<App>) {
                 match wired.events.emit(&reference(policy), &event).await {
                     // A policy that went with its namespace: nobody can be told any more.
                     Ok(()) | Err(KubeError::NotFound(_)) => {
-                        queue.told(&event, Instant::now());
+                        queue.delivered(&event, Instant::now());
                         if !event.warning {
                             done.push(policy.clone());
                         }

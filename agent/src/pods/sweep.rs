@@ -126,7 +126,7 @@ async fn sweep(app: &App, token: &Token) {
                         tracing::info!(attachment = %key, "its interface is gone: lease freed");
                     }
                     Ok(false) => {}
-                    Err(e) => tell(&mut told, &e),
+                    Err(e) => log_failure(&mut told, &e),
                 }
             }
         }
@@ -189,7 +189,7 @@ fn noted(path: &Path) -> Option<AttachmentKey> {
 }
 
 /// What cannot be written now is tried again every ten seconds, and each lease has an error.
-fn tell(told: &mut LogSampler, error: &BackendError) {
+fn log_failure(told: &mut LogSampler, error: &BackendError) {
     if let Some(times) = told.add(1, Instant::now()) {
         tracing::error!(times, "{error}");
     }
@@ -219,7 +219,7 @@ fn read_notes(app: &App, told: &mut LogSampler) -> BTreeSet<AttachmentKey> {
                 let _ = fs::remove_file(&path);
                 keys.insert(key);
             }
-            Err(e) => tell(told, &e),
+            Err(e) => log_failure(told, &e),
         }
     }
     keys

@@ -38,7 +38,7 @@ const MOST_PODS: usize = 500;
 const NODES: Duration = Duration::from_secs(3);
 
 /// How far all nodes are, or the one of this name.
-pub(crate) async fn look(
+pub(crate) async fn collect_progress(
     here: &dyn Asked,
     name: Option<&str>,
 ) -> Result<Vec<NodeTakeover>, BackendError> {
@@ -48,7 +48,9 @@ pub(crate) async fn look(
             let heard = ask(mesh, everybody(here, mesh, name), &question, PATIENCE).await;
             heard.into_iter().map(read).collect()
         }
-        None if name.is_none_or(|name| name == here.settings().node_name) => vec![tell(here).await],
+        None if name.is_none_or(|name| name == here.settings().node_name) => {
+            vec![own_progress(here).await]
+        }
         None => Vec::new(),
     };
     let unheard = silent_nodes(here, &nodes, name).await;
@@ -159,7 +161,7 @@ fn silent(name: String, why: &str) -> NodeTakeover {
 }
 
 /// How far this node is.
-async fn tell(here: &dyn Asked) -> NodeTakeover {
+async fn own_progress(here: &dyn Asked) -> NodeTakeover {
     let config = here.settings().clone();
     let name = config.node_name.clone();
     let found = machine::blocking(move || {
@@ -218,7 +220,7 @@ fn keeps_back(condition: &Condition, stage: Stage) -> bool {
 
 /// Follows a wish, or says why not.
 async fn follow(here: &dyn Asked, wish: Takeover) -> Result<NodeTakeover, String> {
-    let told = tell(here).await;
+    let told = own_progress(here).await;
     let config = here.settings();
     let Some(stage) = told.stage else {
         return Err(told.problem.map(|it| it.message).unwrap_or_default());
@@ -285,7 +287,7 @@ impl Desk {
             Some(TakeoverWish::Finish) => Some(Takeover::Finish),
         };
         let told = match wish {
-            None => tell(&*here).await,
+            None => own_progress(&*here).await,
             Some(wish) => follow(&*here, wish).await.map_err(failed(Failure::BAD_REQUEST))?,
         };
         let json = serde_json::to_vec(&told).map_err(|error| error.to_string());

@@ -42,7 +42,7 @@ async fn prepare(app: &App, record: &Record) -> Result<()> {
     let (config, before, ipam) = (app.config.clone(), record.clone(), Arc::clone(&app.ipam));
     let hand_back = move || {
         // The device of a pod that is gone may still be there.
-        let told = tell(&config, &before, |pod| ipam.lease(&pod.key).is_some());
+        let told = hand_back_addresses(&config, &before, |pod| ipam.lease(&pod.key).is_some());
         // Weave Net's agent does not start beside weft's routes. It gives none of weft's addresses to
         // others before it is told.
         if told.is_err() && before.kind() == Kind::Weave && !before.kind().answers(&config) {
@@ -88,7 +88,8 @@ pub(super) fn give_back_all(config: &Config, record: &Record) -> Result<()> {
     }
     leave()?;
     if record.untold {
-        tell(config, record, |_| true).map_err(|error| Blocked(untold(record, &error)))?;
+        hand_back_addresses(config, record, |_| true)
+            .map_err(|error| Blocked(untold(record, &error)))?;
     }
     fs::remove_file(config.state_dir.join(RECORD))?;
     tracing::info!(pods = pods.len(), "given back to {}", record.plugin);
@@ -96,7 +97,11 @@ pub(super) fn give_back_all(config: &Config, record: &Record) -> Result<()> {
 }
 
 /// Tells the network before who has which address: its own pods, and those of weft's that `live`.
-fn tell(config: &Config, record: &Record, live: impl Fn(&Alias) -> bool) -> Result<()> {
+fn hand_back_addresses(
+    config: &Config,
+    record: &Record,
+    live: impl Fn(&Alias) -> bool,
+) -> Result<()> {
     let plan = record.survey(config)?;
     let mut pods = weft_dataplane::attached()?;
     pods.retain(live);

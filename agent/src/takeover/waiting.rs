@@ -78,7 +78,7 @@ pub(crate) async fn run(
         }
     });
     let looking = Arc::clone(&here);
-    spawn_in(&mut tasks, async move { look(&looking).await });
+    spawn_in(&mut tasks, async move { watch_old_network(&looking).await });
     let goes_on = tokio::select! {
         () = stop => false,
         () = restart::wanted(&here.renewal, here.started) => true,
@@ -90,7 +90,7 @@ pub(crate) async fn run(
 }
 
 /// Follows what the other network does.
-async fn look(here: &StartingBackend) {
+async fn watch_old_network(here: &StartingBackend) {
     loop {
         tokio::time::sleep(LOOK).await;
         let config = here.settings().clone();

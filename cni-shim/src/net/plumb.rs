@@ -71,7 +71,7 @@ pub(crate) struct Plan {
     routes: Option<Vec<RouteView>>,
 }
 
-fn look(socket: &mut Socket, batch: &Batch) -> Result<Vec<Option<LinkView>>, KernelError> {
+fn query_links(socket: &mut Socket, batch: &Batch) -> Result<Vec<Option<LinkView>>, KernelError> {
     let results = socket.exchange(batch)?;
     results
         .into_iter()
@@ -87,7 +87,7 @@ fn look(socket: &mut Socket, batch: &Batch) -> Result<Vec<Option<LinkView>>, Ker
 pub(crate) fn link_named(socket: &mut Socket, name: &str) -> Result<Option<LinkView>, KernelError> {
     let mut batch = Batch::default();
     batch.add(message::get_link(name), 0, format!("look at {name}"));
-    Ok(look(socket, &batch)?.into_iter().next().flatten())
+    Ok(query_links(socket, &batch)?.into_iter().next().flatten())
 }
 
 /// What is there before anything is done.
@@ -102,18 +102,18 @@ pub(crate) struct Found {
 
 impl Found {
     /// Looks at the bridge, the name of the host end, and into the container.
-    pub(crate) fn look(
+    pub(crate) fn inspect(
         host: &mut Socket,
         pod: &mut Socket,
         [host_ifname, ifname]: [&str; 2],
     ) -> Result<Self, KernelError> {
-        let found = Self::look_around(host, pod, host_ifname)?;
+        let found = Self::inspect_host(host, pod, host_ifname)?;
         Ok(Self { inside: link_named(pod, ifname)?, ..found })
     }
 
     /// The same but for the container's interface: if there is one of that name, the kernel
     /// makes no pair.
-    pub(crate) fn look_around(
+    pub(crate) fn inspect_host(
         host: &mut Socket,
         pod: &mut Socket,
         host_ifname: &str,
@@ -121,7 +121,7 @@ impl Found {
         let mut batch = Batch::default();
         batch.add(message::get_link(names::BRIDGE), 0, "look at the bridge");
         batch.add(message::get_link(host_ifname), 0, "look at the host end");
-        let mut found = look(host, &batch)?.into_iter();
+        let mut found = query_links(host, &batch)?.into_iter();
         let (bridge, host_end) = (found.next().flatten(), found.next().flatten());
         let routes = routes(pod, AF_INET)?;
         Ok(Self { bridge, host_end, inside: None, routes })
@@ -293,7 +293,7 @@ fn other_end(host: &mut Socket, inside: &LinkView) -> Result<Option<LinkView>, K
     let Some(index) = inside.peer.filter(|_| inside.kind == "veth") else { return Ok(None) };
     let mut batch = Batch::default();
     batch.add(message::get_link_at(index), 0, "look at the other end");
-    let other = look(host, &batch)?.into_iter().next().flatten();
+    let other = query_links(host, &batch)?.into_iter().next().flatten();
     Ok(other.filter(|other| {
         other.kind == "veth"
             && other.peer == Some(inside.index)

@@ -99,7 +99,7 @@ impl Ahead {
         ifname: &str,
         sandbox: &Sandbox,
     ) -> Option<(Found, LinkView)> {
-        let found = Found::look_around(&mut self.host, &mut self.inside, host_ifname).ok()?;
+        let found = Found::inspect_host(&mut self.host, &mut self.inside, host_ifname).ok()?;
         // Its MAC is every host end's, its MTU the network's. Others are set with the rest.
         let bridge = found.bare()?;
         let (mac, mtu) = (bridge.mac, bridge.mtu);
@@ -131,7 +131,7 @@ impl Ahead {
             made => made.map(|(_, end)| end),
         };
         let what = [attachment.host_ifname.as_str(), &env.key.ifname];
-        let mut found = Found::look(&mut self.host, &mut self.inside, what)?;
+        let mut found = Found::inspect(&mut self.host, &mut self.inside, what)?;
         let made = made.filter(|end| found.without(end));
         Ok((found, made))
     }

@@ -96,7 +96,7 @@ fn remove_rules() -> Result<(), DataplaneError> {
         what: "remove the accepts from iptables' FORWARD chain".to_owned(),
         why: e,
     };
-    let found = forward_chains::look(&mut nft, &[]).map_err(accepts)?;
+    let found = forward_chains::observe(&mut nft, &[]).map_err(accepts)?;
     let edits = forward_chains::edits(&found.forward, &[], false);
     if edits.is_empty() { Ok(()) } else { forward_chains::apply(&mut nft, &edits).map_err(accepts) }
 }

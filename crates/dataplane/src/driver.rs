@@ -197,7 +197,7 @@ impl Driver {
         }
         // An earlier life's programs go by notes that this one cannot void: before
         // anything changes.
-        driver.fast.look(&mut driver.sockets.kernel.raw, &driver.seen.observed.links);
+        driver.fast.reconcile(&mut driver.sockets.kernel.raw, &driver.seen.observed.links);
         driver.want();
         driver.report(false);
         Ok(driver)

@@ -207,7 +207,7 @@ impl Kube {
     }
 
     /// Notes how a request went that somebody else made (a watch).
-    pub fn heard(&self, ask: ApiPermission, outcome: Outcome<'_>) {
+    pub fn note_outcome(&self, ask: ApiPermission, outcome: Outcome<'_>) {
         let (error, code) = match outcome {
             Outcome::Ok => return self.note(ask, "ok", None),
             Outcome::Failed(error) => KubeError::of(error),

@@ -40,7 +40,7 @@ pub struct Nodes {
 
 impl Nodes {
     /// What a look finds. Who went is told once, also if no look has found them there.
-    pub fn look(&mut self) -> Self {
+    pub fn snapshot(&mut self) -> Self {
         let went = std::mem::take(&mut self.went);
         let Self { complete, names, lasting, .. } = self;
         let (names, lasting) = (names.clone(), lasting.clone());
@@ -128,7 +128,7 @@ impl Departed {
     }
 
     /// Looks at Nodes and members.
-    pub fn look(
+    pub fn evaluate(
         &mut self,
         nodes: &Nodes,
         own: &str,
@@ -192,7 +192,7 @@ mod tests {
         let mut departed = Departed::default();
         let all = members(&[(1, "n1", true), (2, "n2", false), (3, "n3", true), (4, "s", false)]);
         let look = |d: &mut Departed, names: &[&str], at: Duration| {
-            d.look(&nodes(names), "n1", &all, start + at)
+            d.evaluate(&nodes(names), "n1", &all, start + at)
         };
         assert_eq!(look(&mut departed, &["n1", "n2", "n3"], Duration::ZERO), Verdict::default());
         assert_eq!(look(&mut departed, &["n1"], Duration::from_secs(1)), Verdict::default());
@@ -210,8 +210,8 @@ mod tests {
         let start = Instant::now();
         let all = members(&[(1, "n1", true), (2, "n2", false)]);
         let mut departed = Departed::new(BTreeSet::from([NodeId([2; 16])]));
-        assert_eq!(departed.look(&nodes(&["n1"]), "n1", &all, start), Verdict::default());
-        assert_eq!(departed.look(&nodes(&["n1"]), "n1", &all, start + GRACE).evict.len(), 1);
+        assert_eq!(departed.evaluate(&nodes(&["n1"]), "n1", &all, start), Verdict::default());
+        assert_eq!(departed.evaluate(&nodes(&["n1"]), "n1", &all, start + GRACE).evict.len(), 1);
     }
 
     #[test]
@@ -220,11 +220,11 @@ mod tests {
         let all = members(&[(1, "n1", true), (2, "n2", false)]);
         let left = members(&[(1, "n1", true)]);
         let mut departed = Departed::default();
-        departed.look(&nodes(&["n1", "n2"]), "n1", &all, start);
-        departed.look(&nodes(&["n1"]), "n1", &left, start + GRACE);
+        departed.evaluate(&nodes(&["n1", "n2"]), "n1", &all, start);
+        departed.evaluate(&nodes(&["n1"]), "n1", &left, start + GRACE);
         let back = start + GRACE * 2;
-        assert_eq!(departed.look(&nodes(&["n1"]), "n1", &all, back), Verdict::default());
-        let verdict = departed.look(&nodes(&["n1"]), "n1", &all, back + GRACE);
+        assert_eq!(departed.evaluate(&nodes(&["n1"]), "n1", &all, back), Verdict::default());
+        let verdict = departed.evaluate(&nodes(&["n1"]), "n1", &all, back + GRACE);
         assert_eq!(verdict.evict, [NodeId([2; 16])]);
         // Nodes come and go for months.
         let id = |n: usize| {
@@ -233,7 +233,7 @@ mod tests {
             NodeId(id)
         };
         let mut departed = Departed::new((0..FORMER * 2).map(id).collect());
-        departed.look(&nodes(&["n1"]), "n1", &left, start);
+        departed.evaluate(&nodes(&["n1"]), "n1", &left, start);
         assert_eq!(departed.had_node().len(), 1);
         // Of a node that has no vote in all that time, and only reads of those that go.
         for n in 0..FORMER * 10 {
@@ -249,26 +249,26 @@ mod tests {
         let all = members(&[(1, "n1", true), (2, "n2", true), (3, "s", true)]);
         let leaving = |ids: &[u8]| Some(ids.iter().map(|id| NodeId([*id; 16])).collect());
         let mut departed = Departed::default();
-        departed.look(&nodes(&["n1", "n2"]), "n2", &all, start);
+        departed.evaluate(&nodes(&["n1", "n2"]), "n2", &all, start);
         assert_eq!(departed.leaving(at(4)), None, "nothing is known yet");
-        departed.look(&nodes(&["n2"]), "n2", &all, at(10));
+        departed.evaluate(&nodes(&["n2"]), "n2", &all, at(10));
         assert_eq!(departed.leaving(at(14)), leaving(&[]));
         assert_eq!(departed.leaving(at(15)), leaving(&[1]));
         // A new voter has never seen that Node.
         let mut other = Departed::default();
-        other.look(&nodes(&["n2"]), "n2", &all, at(10));
+        other.evaluate(&nodes(&["n2"]), "n2", &all, at(10));
         assert_eq!(other.leaving(at(16)), leaving(&[]));
         other.learn(&leaving(&[1]).unwrap(), |_| false, at(16));
         assert_eq!(other.leaving(at(16)), leaving(&[]), "it was evicted");
         other.learn(&leaving(&[1]).unwrap(), |_| true, at(16));
         assert_eq!(other.leaving(at(16)), leaving(&[1]));
-        other.look(&nodes(&["n2"]), "n2", &all, at(17));
+        other.evaluate(&nodes(&["n2"]), "n2", &all, at(17));
         assert_eq!(other.leaving(at(17)), leaving(&[1]));
         // It came back.
-        other.look(&nodes(&["n1", "n2"]), "n2", &all, at(18));
+        other.evaluate(&nodes(&["n1", "n2"]), "n2", &all, at(18));
         assert_eq!(other.leaving(at(18)), leaving(&[]));
         // A server that has lost all Nodes says nothing of anybody.
-        departed.look(&nodes(&[]), "n2", &all, at(20));
+        departed.evaluate(&nodes(&[]), "n2", &all, at(20));
         assert_eq!(departed.leaving(at(40)), None);
     }
 
@@ -305,7 +305,7 @@ mod tests {
                     (NodeId([n; 16]), Member { name: format!("n{n}"), alive })
                 }).collect();
                 history.push((now, look.clone()));
-                let verdict = departed.look(&seen, "n0", &all, now);
+                let verdict = departed.evaluate(&seen, "n0", &all, now);
                 for n in 0..4usize {
                     let id = NodeId([u8::try_from(n).unwrap(); 16]);
                     let lives = |l: &Look, n: usize| n == 0 || l.alive[n];

@@ -60,7 +60,7 @@ impl EventQueue {
     }
 
     /// What is to be told now: what has held, or been over, for `hold`. It is
-    /// asked for again until [`Self::told`].
+    /// asked for again until [`Self::delivered`].
     pub fn due(
         &mut self,
         conditions: &[Condition],
@@ -129,7 +129,7 @@ impl EventQueue {
     }
 
     /// This one was delivered.
-    pub fn told(&mut self, event: &QueuedEvent, now: Instant) {
+    pub fn delivered(&mut self, event: &QueuedEvent, now: Instant) {
         if !event.warning {
             self.seen.remove(&event.reason);
         } else if let Some(seen) = self.seen.get_mut(&event.reason) {
@@ -160,12 +160,12 @@ mod tests {
         assert_eq!(due[0].note, "m. Do: do x");
         // Not delivered: due again.
         assert_eq!(queue.due(&lasting, HOLD, at(6)), due);
-        queue.told(&due[0], at(6));
+        queue.delivered(&due[0], at(6));
         assert_eq!(queue.due(&lasting, HOLD, at(7)), []);
         assert_eq!(queue.due(&[], HOLD, at(8)), []);
         let due = queue.due(&[], HOLD, at(12));
         assert!(!due[0].warning && due[0].note.starts_with("resolved: m"));
-        queue.told(&due[0], at(12));
+        queue.delivered(&due[0], at(12));
         assert_eq!(queue.due(&[], HOLD, at(60)), []);
     }
 
@@ -185,7 +185,7 @@ mod tests {
             let now = start + Duration::from_secs(s);
             let conditions: &[Condition] = if s % 3 == 0 { &[] } else { &flapping };
             for event in queue.due(conditions, HOLD, now) {
-                queue.told(&event, now);
+                queue.delivered(&event, now);
                 told += 1;
             }
         }
@@ -200,7 +200,7 @@ mod tests {
         let lasting = [condition(Reason::PeerDead, "m")];
         queue.due(&lasting, HOLD, at(0));
         let due = queue.due(&lasting, HOLD, at(5));
-        queue.told(&due[0], at(5));
+        queue.delivered(&due[0], at(5));
         let note = [Condition { health: Health::Ok, ..condition(Reason::PeerDead, "m") }];
         for s in 6..60 {
             assert_eq!(queue.due(&note, HOLD, at(s)), []);
@@ -219,7 +219,7 @@ mod tests {
             let mut told = vec![0];
             for s in (0..86_400).step_by(2) {
                 for event in queue.due(&[condition(Reason::PeerDead, &text(s))], HOLD, at(s)) {
-                    queue.told(&event, at(s));
+                    queue.delivered(&event, at(s));
                     told.push(s);
                 }
             }
@@ -237,7 +237,7 @@ mod tests {
         let mut told = Vec::new();
         for s in 0..3600 {
             for event in queue.due(&[condition(Reason::PeerDead, "m")], HOLD, at(s)) {
-                queue.told(&event, at(s));
+                queue.delivered(&event, at(s));
                 told.push(s);
                 if told.len() == 2 {
                     queue.repeat(Duration::from_secs(270));

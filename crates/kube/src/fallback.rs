@@ -184,7 +184,7 @@ impl Reach {
 
     /// No answer came in time.
     pub(crate) fn silent(&self) {
-        self.outages.hear(None);
+        self.outages.record(None);
         self.doubt();
     }
 
@@ -359,7 +359,7 @@ where
         let (answer, reach) = (self.client.call(request), self.reach.clone());
         Box::pin(async move {
             let answer = answer.await;
-            reach.outages.hear(answer.as_ref().ok().map(hyper::Response::status));
+            reach.outages.record(answer.as_ref().ok().map(hyper::Response::status));
             let answer = answer?.map(Answer::new);
             let status = answer.status();
             if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {

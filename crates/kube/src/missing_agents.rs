@@ -143,7 +143,7 @@ impl Missing {
     }
 
     /// That Node was looked at; `told`: there is an Event.
-    fn looked(&mut self, member: NodeId, told: bool, now: Instant) {
+    fn checked(&mut self, member: NodeId, told: bool, now: Instant) {
         if let Some(silence) = self.silent.get_mut(&member) {
             silence.looked = Some(now);
             silence.told = if told { Some(now) } else { silence.told };
@@ -170,7 +170,7 @@ enum Finding {
 /// - if somebody has said since then that there is a network: the agent itself, which only the mesh
 ///   does not hear, or another network that has taken weft's place;
 /// - if another program says that there is none.
-fn look(node: &Node, member: NodeId, silent_since: Timestamp) -> Finding {
+fn assess(node: &Node, member: NodeId, silent_since: Timestamp) -> Finding {
     let notes = node.metadata.annotations.as_ref();
     let is_its_own = notes.and_then(|notes| notes.get(NODE_ID)) == Some(&member.to_string());
     let is_ready = node.state("Ready").is_some_and(|ready| ready.status == "True");
@@ -255,10 +255,10 @@ impl Kube {
 
     /// Looks at the Node of a missing agent, and says there what is to be said. True if there is an
     /// Event.
-    async fn look_after(&self, events: &Emitter, due: &PendingCheck) -> Result<bool, KubeError> {
+    async fn check_node(&self, events: &Emitter, due: &PendingCheck) -> Result<bool, KubeError> {
         let Some(node) = self.node_now(&due.name).await? else { return Ok(false) };
         let silent_since = Timestamp::now().checked_sub(due.silent_for);
-        let finding = look(&node, due.member, silent_since.unwrap_or(Timestamp::MIN));
+        let finding = assess(&node, due.member, silent_since.unwrap_or(Timestamp::MIN));
         let (message, hint) = words(&node, &due.name, self.namespace());
         match finding {
             Finding::Well => return Ok(false),
@@ -311,7 +311,7 @@ pub async fn watch(
             if members().is_none_or(|heard| !heard.silent.contains_key(&due.member)) {
                 continue;
             }
-            match kube.look_after(events, &due).await {
+            match kube.check_node(events, &due).await {
                 Err(error) if error.is_away() => {
                     failures += 1;
                     break;
@@ -322,7 +322,7 @@ pub async fn watch(
                 looked => {
                     failures = 0;
                     // A right that is missing is told by its own condition.
-                    missing.looked(due.member, looked == Ok(true), Instant::now());
+                    missing.checked(due.member, looked == Ok(true), Instant::now());
                 }
             }
         }
@@ -393,12 +393,12 @@ mod tests {
             let now = start + Duration::from_secs(s);
             for due in missing.due(&all, AGAIN, now) {
                 assert!(!due.tells);
-                missing.looked(due.member, false, now);
+                missing.checked(due.member, false, now);
                 looks += 1;
             }
             for due in other.due(&all, AGAIN, now) {
                 told.extend(due.tells.then_some(s));
-                other.looked(due.member, due.tells, now);
+                other.checked(due.member, due.tells, now);
             }
         }
         assert!((280..=288).contains(&looks), "{looks}");
@@ -436,7 +436,7 @@ mod tests {
         const EARLY: &str = "2026-01-01T10:00:00Z";
         const LATE: &str = "2026-01-01T12:30:00Z";
         let silent_since = "2026-01-01T12:00:00Z".parse().unwrap();
-        let found = |conditions: &[_]| look(&node(conditions), id(3), silent_since);
+        let found = |conditions: &[_]| assess(&node(conditions), id(3), silent_since);
         let ready = ("Ready", "True", "KubeletReady", EARLY);
         let network = |status, reason, since| ("NetworkUnavailable", status, reason, since);
         assert_eq!(found(&[ready]), Finding::Open);
@@ -454,8 +454,8 @@ mod tests {
         ] {
             assert_eq!(found(&conditions), Finding::Well, "{why}");
         }
-        assert_eq!(look(&node(&[ready]), id(4), silent_since), Finding::Well, "another machine");
-        assert_eq!(look(&Node::default(), id(3), silent_since), Finding::Well, "cleaned up");
+        assert_eq!(assess(&node(&[ready]), id(4), silent_since), Finding::Well, "another machine");
+        assert_eq!(assess(&Node::default(), id(3), silent_since), Finding::Well, "cleaned up");
     }
 
     #[test]

@@ -16,7 +16,7 @@ use weft_proto::id::ClusterId;
 
 use super::departed::Nodes;
 use super::node::{CLUSTER, Node};
-use super::watch::{Asked, Collection, Heard, Outcome, Versioned, follow};
+use super::watch::{Asked, Collection, Outcome, Update, Versioned, follow};
 use super::{ApiPermission, Kube, KubeError, pace};
 use weft_host::lock;
 
@@ -151,27 +151,27 @@ fn note(nodes: &mut Nodes, node: Named) {
 }
 
 /// Applies what was heard; what is being listed anew shows once it is whole.
-fn apply(nodes: &mut Nodes, fresh: &mut Nodes, heard: Heard<Named>) {
+fn apply(nodes: &mut Nodes, fresh: &mut Nodes, heard: Update<Named>) {
     match heard {
-        Heard::Begin(_) => *fresh = Nodes::default(),
-        Heard::Items(items) => items.into_iter().for_each(|node| note(fresh, node)),
-        Heard::End(_) => {
+        Update::Begin(_) => *fresh = Nodes::default(),
+        Update::Items(items) => items.into_iter().for_each(|node| note(fresh, node)),
+        Update::End(_) => {
             let Nodes { names, lasting, .. } = std::mem::take(fresh);
             let before = std::mem::replace(&mut nodes.names, names);
             nodes.went.extend(before.difference(&nodes.names).cloned());
             nodes.changed.extend(nodes.names.iter().cloned());
             (nodes.lasting, nodes.complete) = (lasting, true);
         }
-        Heard::Put(node) => {
+        Update::Put(node) => {
             nodes.changed.insert(node.metadata.name.clone());
             note(nodes, node);
         }
-        Heard::Gone(node) => {
+        Update::Gone(node) => {
             nodes.names.remove(&node.metadata.name);
             nodes.lasting.remove(&node.metadata.name);
             nodes.went.insert(node.metadata.name);
         }
-        Heard::Answer(_) | Heard::Alive(_) | Heard::Failed(_) => {}
+        Update::Answer(_) | Update::Alive(_) | Update::Failed(_) => {}
     }
 }
 
@@ -181,7 +181,7 @@ impl Kube {
     pub async fn watch_nodes(&self, nodes: &Mutex<Nodes>) {
         let kube = self.clone();
         let note = move |verb, resource, outcome: Outcome<'_>| {
-            kube.heard(ApiPermission::cluster(verb, resource), outcome);
+            kube.note_outcome(ApiPermission::cluster(verb, resource), outcome);
         };
         let collection = Collection {
             path: PATH,
@@ -302,7 +302,7 @@ mod tests {
         let mut put = |labels: &str| {
             let text = format!(r#"{{"metadata":{{"name":"n1","labels":{{{labels}}}}}}}"#);
             let node = serde_json::from_str(&text).unwrap();
-            apply(&mut nodes, &mut Nodes::default(), Heard::Put(node));
+            apply(&mut nodes, &mut Nodes::default(), Update::Put(node));
             (nodes.lasting.len(), std::mem::take(&mut nodes.changed).len())
         };
         assert_eq!(put(r#""a":"b""#), (0, 1));
@@ -319,19 +319,19 @@ mod tests {
             apply(&mut nodes, &mut fresh, heard);
             (nodes.complete, nodes.names.iter().cloned().collect::<Vec<_>>().join(" "))
         };
-        assert_eq!(play(Heard::Begin("7".into())), (false, String::new()));
-        play(Heard::Items(vec![named("a")]));
-        assert_eq!(play(Heard::End("7".into())), (true, "a".into()));
-        assert_eq!(play(Heard::Put(named("b"))), (true, "a b".into()));
-        assert_eq!(play(Heard::Put(named("b"))), (true, "a b".into()));
+        assert_eq!(play(Update::Begin("7".into())), (false, String::new()));
+        play(Update::Items(vec![named("a")]));
+        assert_eq!(play(Update::End("7".into())), (true, "a".into()));
+        assert_eq!(play(Update::Put(named("b"))), (true, "a b".into()));
+        assert_eq!(play(Update::Put(named("b"))), (true, "a b".into()));
         // A list that breaks off is begun anew.
-        assert_eq!(play(Heard::Begin("7".into())), (true, "a b".into()));
-        play(Heard::Items(vec![named("c")]));
-        assert_eq!(play(Heard::Begin("7".into())), (true, "a b".into()));
-        assert_eq!(play(Heard::Items(vec![named("b")])), (true, "a b".into()));
-        assert_eq!(play(Heard::Alive(None)), (true, "a b".into()));
-        assert_eq!(play(Heard::End("9".into())), (true, "b".into()));
-        assert_eq!(play(Heard::Gone(named("b"))), (true, String::new()));
+        assert_eq!(play(Update::Begin("7".into())), (true, "a b".into()));
+        play(Update::Items(vec![named("c")]));
+        assert_eq!(play(Update::Begin("7".into())), (true, "a b".into()));
+        assert_eq!(play(Update::Items(vec![named("b")])), (true, "a b".into()));
+        assert_eq!(play(Update::Alive(None)), (true, "a b".into()));
+        assert_eq!(play(Update::End("9".into())), (true, "b".into()));
+        assert_eq!(play(Update::Gone(named("b"))), (true, String::new()));
         assert_eq!(named("a").version(), "7");
     }
 
@@ -342,17 +342,17 @@ mod tests {
         let members = ids.into_iter().zip(["n1", "n2"].map(member)).collect();
         let list = |names: &[&str]| {
             let items = names.iter().copied().map(named).collect();
-            vec![Heard::Begin("7".into()), Heard::Items(items), Heard::End("7".into())]
+            vec![Update::Begin("7".into()), Update::Items(items), Update::End("7".into())]
         };
-        for goes in [vec![Heard::Gone(named("n2"))], list(&["n1"])] {
+        for goes in [vec![Update::Gone(named("n2"))], list(&["n1"])] {
             let (mut nodes, mut fresh) = (Nodes::default(), Nodes::default());
             let (mut departed, start) = (Departed::default(), Instant::now());
             // This look comes before the list, the next one after the Node was deleted.
-            departed.look(&nodes.look(), "n1", &members, start);
+            departed.evaluate(&nodes.snapshot(), "n1", &members, start);
             for heard in list(&["n1", "n2"]).into_iter().chain(goes) {
                 apply(&mut nodes, &mut fresh, heard);
             }
-            let mut alive = |at| departed.look(&nodes.look(), "n1", &members, at).alive;
+            let mut alive = |at| departed.evaluate(&nodes.snapshot(), "n1", &members, at).alive;
             assert!(alive(start).is_empty());
             assert_eq!(alive(start + GRACE), ["n2"]);
         }

@@ -27,7 +27,7 @@ struct OutageState {
 impl OutageState {
     /// Takes in the code of an answer, or that there was none. True if it is worth asking again for
     /// whoever was not answered, or refused.
-    fn hear(&mut self, code: Option<StatusCode>, now: Instant) -> bool {
+    fn record(&mut self, code: Option<StatusCode>, now: Instant) -> bool {
         match code {
             // It lives, and wants to be asked less.
             Some(StatusCode::TOO_MANY_REQUESTS) => false,
@@ -68,8 +68,8 @@ impl Default for Outages {
 
 impl Outages {
     /// Takes in how a request went.
-    pub(crate) fn hear(&self, code: Option<StatusCode>) {
-        if lock(&self.state).hear(code, Instant::now()) {
+    pub(crate) fn record(&self, code: Option<StatusCode>) {
+        if lock(&self.state).record(code, Instant::now()) {
             self.ends.send_modify(|count| *count += 1);
         }
     }
@@ -109,12 +109,12 @@ mod tests {
             Some(StatusCode::SERVICE_UNAVAILABLE),
         );
         let mut state = OutageState::default();
-        assert!(!state.hear(ok, at(0)), "there was no outage");
+        assert!(!state.record(ok, at(0)), "there was no outage");
         for silence in [None, broken] {
-            assert!(!state.hear(silence, at(10)) && !state.hear(busy, at(11)));
+            assert!(!state.record(silence, at(10)) && !state.record(busy, at(11)));
             // Something that is not there is an answer, too.
-            assert!(state.hear(Some(StatusCode::NOT_FOUND), at(12)));
-            assert!(!state.hear(ok, at(13)));
+            assert!(state.record(Some(StatusCode::NOT_FOUND), at(12)));
+            assert!(!state.record(ok, at(13)));
         }
     }
 
@@ -124,12 +124,12 @@ mod tests {
         let at = |s: u64| start + Duration::from_secs(s);
         let (ok, forbidden) = (Some(StatusCode::OK), Some(StatusCode::FORBIDDEN));
         let mut state = OutageState::default();
-        state.hear(None, at(0));
-        assert!(!state.hear(forbidden, at(10)), "whoever comes now is refused as well");
-        assert!(state.hear(ok, at(12)));
+        state.record(None, at(0));
+        assert!(!state.record(forbidden, at(10)), "whoever comes now is refused as well");
+        assert!(state.record(ok, at(12)));
         // A right that is missing for good makes nobody ask all the time.
         for s in [40, 50, 60] {
-            assert!(!state.hear(forbidden, at(s)) && !state.hear(ok, at(s + 1)));
+            assert!(!state.record(forbidden, at(s)) && !state.record(ok, at(s + 1)));
         }
     }
 
@@ -138,8 +138,8 @@ mod tests {
         let outages = Outages::default();
         let mut comeback = outages.watch();
         let outage = || {
-            outages.hear(None);
-            outages.hear(Some(StatusCode::OK));
+            outages.record(None);
+            outages.record(Some(StatusCode::OK));
         };
         outage();
         let late = tokio::time::timeout(Duration::from_millis(20), comeback.next()).await;

@@ -48,7 +48,7 @@ pub enum Hiding {
 
 /// What kube-proxy said last.
 #[derive(Debug, Default)]
-pub struct Heard {
+pub struct LastSettings {
     settings: Settings,
     /// It has answered in this life of the agent.
     answered: bool,
@@ -56,9 +56,9 @@ pub struct Heard {
     silent: Option<(Instant, Instant)>,
 }
 
-impl Heard {
+impl LastSettings {
     /// Takes an answer of [`settings`], or that there was none; those that count now.
-    pub fn hear(&mut self, told: Option<Settings>, now: Instant) -> &Settings {
+    pub fn update(&mut self, told: Option<Settings>, now: Instant) -> &Settings {
         if let Some(settings) = told {
             *self = Self { settings, answered: true, silent: None };
             return &self.settings;
@@ -187,25 +187,25 @@ mod tests {
         let start = Instant::now();
         let pods = vec!["10.42.0.0/16".parse().unwrap()];
         let (said, nothing) = (Settings { pods, hiding: Vec::new() }, Settings::default());
-        let mut heard = Heard::default();
-        assert_eq!(*heard.hear(None, start), nothing, "there never was one");
-        heard.hear(None, start + GONE);
+        let mut heard = LastSettings::default();
+        assert_eq!(*heard.update(None, start), nothing, "there never was one");
+        heard.update(None, start + GONE);
         assert!(!heard.has_stopped(), "something else may do its work");
-        assert_eq!(*heard.hear(Some(said.clone()), start), said);
+        assert_eq!(*heard.update(Some(said.clone()), start), said);
         // It restarts, twice.
         let at = |s| start + Duration::from_secs(s);
-        assert_eq!(*heard.hear(None, at(10)), said);
-        heard.hear(None, at(69));
+        assert_eq!(*heard.update(None, at(10)), said);
+        heard.update(None, at(69));
         assert!(!heard.has_stopped(), "it is updated");
-        assert_eq!(*heard.hear(None, at(180)), said);
+        assert_eq!(*heard.update(None, at(180)), said);
         assert!(heard.has_stopped());
-        assert_eq!(*heard.hear(Some(said.clone()), at(185)), said);
+        assert_eq!(*heard.update(Some(said.clone()), at(185)), said);
         assert!(!heard.has_stopped());
-        assert_eq!(*heard.hear(None, at(200)), said);
-        assert_eq!(*heard.hear(None, at(380)), nothing);
-        assert_eq!(*heard.hear(Some(said.clone()), at(390)), said, "there is one again");
-        heard.hear(None, at(400));
-        heard.hear(None, at(100_000));
+        assert_eq!(*heard.update(None, at(200)), said);
+        assert_eq!(*heard.update(None, at(380)), nothing);
+        assert_eq!(*heard.update(Some(said.clone()), at(390)), said, "there is one again");
+        heard.update(None, at(400));
+        heard.update(None, at(100_000));
         assert!(heard.has_stopped(), "nobody knows whether something else does its work");
     }
 

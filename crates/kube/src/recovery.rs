@@ -5,7 +5,7 @@
 //! That must happen once, and never beside voters that live. So it takes all of this:
 //!
 //! 1. Most voters are silent, for this node and through the tunnel.
-//! 2. **Whoever is silent has no Node any more** ([`look`]). Who is silent and has one may be cut
+//! 2. **Whoever is silent has no Node any more** ([`assess`]). Who is silent and has one may be cut
 //!    off, and have a majority on the other side: one that this node has never heard of, even.
 //! 3. One survivor at a time *claims* the recovery in the ConfigMap `weft`, by compare-and-swap. For
 //!    [`WAIT`] everybody can read that. A leader that still has its majority takes the claim back
@@ -139,7 +139,7 @@ pub struct Seen<'a> {
 
 /// Whether the cluster may go on without its voters. Of voters that never had a Node, nothing can be
 /// known: the record says if there are none.
-pub fn look(votes: &Votes, seen: Seen<'_>) -> Outlook {
+pub fn assess(votes: &Votes, seen: Seen<'_>) -> Outlook {
     let Seen { own, enough, members, living, nodes } = seen;
     if votes.voters.is_empty() || !nodes.contains_key(own) {
         return Outlook::Unknown;

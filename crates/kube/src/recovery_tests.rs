@@ -30,8 +30,8 @@ fn seen_by_n6(alive: &[u8], nodes: &[(&str, bool)]) -> Outlook {
         living: &names.iter().map(String::as_str).collect(),
         nodes: &nodes.iter().map(|(name, joined)| ((*name).to_owned(), *joined)).collect(),
     };
-    assert_eq!(look(&Votes::default(), seen), Outlook::Unknown, "some may never have had a Node");
-    look(&votes, seen)
+    assert_eq!(assess(&Votes::default(), seen), Outlook::Unknown, "some may never have had a Node");
+    assess(&votes, seen)
 }
 
 #[test]

@@ -205,7 +205,7 @@ impl World {
             living: &names.iter().map(String::as_str).collect(),
             nodes: &nodes.collect(),
         };
-        if look(&seen, found) != Outlook::Lost {
+        if assess(&seen, found) != Outlook::Lost {
             self.machines[n].survivor = Survivor::default();
             return;
         }

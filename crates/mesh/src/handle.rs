@@ -125,7 +125,7 @@ impl MeshHandle {
     /// Who has let this node in for sure, or refused it as a copy of another machine.
     pub fn peers_with_verdict(&self) -> BTreeSet<NodeId> {
         let vouching = self.state.vouching().into_iter().map(|(node, _)| node);
-        vouching.chain(lock(&self.state.duplicates.told).said()).collect_tree()
+        vouching.chain(lock(&self.state.duplicates.told).refusers()).collect_tree()
     }
 
     /// Other cluster keys: the first signs, all verify. Connections of one that is not among

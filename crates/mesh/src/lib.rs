@@ -143,7 +143,7 @@ impl Mesh {
         let mut targets = targets::Targets::default();
         config.targets.iter().for_each(|t| targets.add(t));
         let (swim, swim_inputs) = mpsc::channel(1024);
-        let mut told = duplicate_identity::Told::default();
+        let mut told = duplicate_identity::Verdicts::default();
         if let Some(copied) = config.copied.clone() {
             told.remember(copied, Instant::now());
         }

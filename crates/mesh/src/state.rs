@@ -14,7 +14,7 @@ use weft_proto::wire::v1::{Failure, LedgerHead};
 
 use super::net::{Liveness, Member, MeshView, Service};
 use crate::dialling::targets::Targets;
-use crate::membership::duplicate_identity::{DuplicateIdentity, Holds, Told};
+use crate::membership::duplicate_identity::{DuplicateIdentity, Holds, Verdicts};
 use crate::membership::recent_cluster::RecentClusterMember;
 use crate::membership::swim::Input;
 use crate::records::ledger_heads::LedgerHeadListener;
@@ -134,7 +134,7 @@ pub(crate) struct Duplicates {
     /// Other machines that came under the identity of a known node.
     pub(crate) holds: Mutex<Holds>,
     /// Nodes that take this one for such a machine.
-    pub(crate) told: Mutex<Told>,
+    pub(crate) told: Mutex<Verdicts>,
     /// What follows: whether this node has to give way.
     pub(crate) copied: watch::Sender<Option<DuplicateIdentity>>,
     /// Some peer has let this node in, in this life.
@@ -213,7 +213,7 @@ impl State {
     }
 
     /// A peer that has proved the cluster key refused this node as a copy.
-    pub(crate) fn told_copied(&self, by: NodeId, said: String) {
+    pub(crate) fn refused_as_copy(&self, by: NodeId, said: String) {
         lock(&self.duplicates.told).refused(by, said, Instant::now());
         self.judge_copied();
     }
@@ -299,7 +299,7 @@ impl State {
     }
 
     /// Renews the view after news: now, or soon in a large cluster.
-    pub(crate) fn told_news(&self) {
+    pub(crate) fn view_changed(&self) {
         if self.membership.alive.load(Ordering::Relaxed) <= FEW {
             self.refresh_view();
         } else {

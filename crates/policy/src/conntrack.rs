@@ -200,7 +200,7 @@ fn end(job: &Job, judge: &Judge) -> Result<(Outcome, bool), Refused> {
     for family in Family::ALL {
         let of_family = |ip: &IpAddr| Family::of(*ip) == family;
         if job.changed.iter().chain(&job.gone).any(of_family) {
-            look(&mut netfilter, family, job, &own, judge, &mut doomed, &mut outcome)?;
+            find_entries(&mut netfilter, family, job, &own, judge, &mut doomed, &mut outcome)?;
         }
     }
     let whole = doomed.len() < MOST;
@@ -251,7 +251,7 @@ fn ask(w: &mut Writer, family: Family, only: Option<(IpAddr, bool)>) {
 }
 
 /// Finds the entries of a family that are to end.
-fn look(
+fn find_entries(
     netfilter: &mut Requests,
     family: Family,
     job: &Job,

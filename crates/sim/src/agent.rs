@@ -25,7 +25,7 @@ use weft_agent::daemon::LedgerRegistry;
 use weft_agent::daemon::start::VOTER_DEAD_AFTER;
 use weft_agent::nodes::own_address::ONE_TRY;
 use weft_agent::nodes::peers::PeerBook;
-use weft_agent::nodes::publish_record::tell;
+use weft_agent::nodes::publish_record::run;
 use weft_agent::pods::sweep::{GRACE, reclaim};
 use weft_cluster::consensus::{self, Consensus, ConsensusConfig, ConsensusHandle};
 use weft_cluster::identity::duplicate::{self, Guard, Standing};
@@ -205,7 +205,7 @@ impl Agent {
         process.spawn(recovery(Arc::clone(world), number, Arc::clone(&agent)));
         let kernel = Kernel::new(world, number, &agent).await;
         process.spawn(kernel.follow());
-        process.spawn(tell(Arc::clone(&agent.ipam), agent.consensus.clone(), net, || 1450));
+        process.spawn(run(Arc::clone(&agent.ipam), agent.consensus.clone(), net, || 1450));
         process.spawn(hold(Arc::clone(world), Arc::clone(&agent)));
         process.spawn(sweep(Arc::clone(world), number, Arc::clone(&agent)));
         Ok(agent)

@@ -33,7 +33,7 @@ use weft_host::machine;
 use weft_mesh::dialling::backoff::pause;
 use weft_mesh::dialling::density::PER_ROUND;
 use weft_mesh::dialling::dialer::{ACTIVE, FULL_MESH, ROUND};
-use weft_mesh::membership::duplicate_identity::{DuplicateIdentity, Holds, Told};
+use weft_mesh::membership::duplicate_identity::{DuplicateIdentity, Holds, Verdicts};
 use weft_mesh::membership::recent_cluster::RecentClusterMember;
 use weft_mesh::membership::swim::{GREET, Input, Swim};
 use weft_mesh::membership::task::LAST_ASK;
@@ -124,7 +124,7 @@ struct Gossip {
     fresh_wake: Notify,
     doubted: Mutex<BTreeSet<NodeId>>,
     exchanging: Semaphore,
-    told: Mutex<Told>,
+    told: Mutex<Verdicts>,
     copied: watch::Sender<Option<DuplicateIdentity>>,
 }
 
@@ -169,7 +169,7 @@ impl SimMesh {
             ..NodeRecord::new(config.me, &config.name, config.session)
         };
         let (swim, inputs) = mpsc::channel(1024);
-        let mut told = Told::default();
+        let mut told = Verdicts::default();
         if let Some(copied) = config.copied.clone() {
             told.remember(copied, Instant::now().into_std());
         }
@@ -434,7 +434,7 @@ impl SimMesh {
             return service.handle(from, frame).await;
         }
         if frame.is::<LedgerHead>() {
-            self.ledger.on_head.tell(from, frame.decode()?);
+            self.ledger.on_head.notify(from, frame.decode()?);
             return Ok(None);
         }
         if frame.is::<Echo>() {

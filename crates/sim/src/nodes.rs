@@ -61,7 +61,7 @@ pub(crate) async fn departures(world: Arc<World>, number: usize, agent: Arc<Agen
             .map(|(id, m)| (id, Member { name: m.name.clone(), alive: view.is_alive(id) }))
             .collect();
         let own = format!("n{number}");
-        let verdict = departed.look(&nodes, &own, &members, now);
+        let verdict = departed.evaluate(&nodes, &own, &members, now);
         if role != "leader" || world.api.lock().unwrap().away {
             continue;
         }

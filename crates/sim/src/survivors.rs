@@ -13,7 +13,7 @@ use super::world::World;
 use weft_agent::daemon::MEETING;
 use weft_cluster::consensus::JUMP;
 use weft_kube::departed::Member;
-use weft_kube::recovery::{Me, Outlook, Seen, Step, Survivor, Votes, look, object};
+use weft_kube::recovery::{Me, Outlook, Seen, Step, Survivor, Votes, assess, object};
 use weft_mesh::net::PeerNet;
 
 /// Between two looks, with what is asked through the tunnel meanwhile.
@@ -113,5 +113,5 @@ fn outlook(world: &World, number: usize, agent: &Agent, votes: &Votes) -> Outloo
         // What a machine has said of its cluster at its Node stays there.
         nodes: &nodes.map(|n| (format!("n{n}"), true)).collect(),
     };
-    look(votes, seen)
+    assess(votes, seen)
 }

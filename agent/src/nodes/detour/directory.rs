@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use weft_dataplane::Traffic;
 use weft_dataplane::intent::PeerIntent;
-use weft_dataplane::wireguard::Told;
+use weft_dataplane::wireguard::WireGuardReport;
 use weft_mesh::net::MeshView;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::NodeRecord;
@@ -27,7 +27,7 @@ pub(super) struct Directory {
     mtu: u32,
     view: Arc<MeshView>,
     peers: Arc<BTreeMap<NodeId, PeerIntent>>,
-    encryption: Option<Arc<Told>>,
+    encryption: Option<Arc<WireGuardReport>>,
 }
 
 impl Directory {
@@ -39,7 +39,7 @@ impl Directory {
             mtu: app.dataplane.mtu(),
             view: app.mesh.view(),
             peers,
-            encryption: app.encrypting.told(),
+            encryption: app.encrypting.report(),
         }
     }
 

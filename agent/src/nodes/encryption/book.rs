@@ -128,7 +128,7 @@ mod tests {
     }
 
     fn said(identity: &Identity, session: u64, version: u32) -> TunnelKey {
-        statement::say(identity, session, version, Some([version as u8; 32]), 6786)
+        statement::sign(identity, session, version, Some([version as u8; 32]), 6786)
     }
 
     #[test]

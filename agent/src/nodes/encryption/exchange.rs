@@ -94,7 +94,7 @@ impl Exchange {
 
     /// Says from now on that this node has this key (`None`: that it does not encrypt), and tells the
     /// neighbours. No news if the same was said already.
-    pub(crate) fn say(&self, key: Option<[u8; 32]>, port: u16) {
+    pub(crate) fn announce(&self, key: Option<[u8; 32]>, port: u16) {
         let me = self.net.me();
         // The mesh gives this life a later number if others know of a later one.
         let view = self.net.view();
@@ -108,7 +108,7 @@ impl Exchange {
             let version = before.map_or(1, |own| own.version.saturating_add(1));
             // Where nobody encrypts, nobody needs to be told that this node does not either.
             let matters = key.is_some() || book.has_keys();
-            book.set_own(statement::say(&self.identity, life, version, key, port));
+            book.set_own(statement::sign(&self.identity, life, version, key, port));
             if !matters {
                 return;
             }
@@ -250,7 +250,7 @@ impl Exchange {
         let own = lock(&self.book).of(me).map(|own| (own.key, own.port));
         let Some((key, port)) = own else { return Vec::new() };
         // This life may have got another number.
-        self.say(key, port);
+        self.announce(key, port);
         if key.is_none() {
             // Who does not encrypt needs no keys.
             return Vec::new();

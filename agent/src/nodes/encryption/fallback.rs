@@ -34,7 +34,7 @@ impl Fallback {
     /// Ends pauses. Tells whose tunnels are to be tested now, and who has a new agent that does not
     /// know of the pause yet. `live`: peers to which packets go through a tunnel that seems to work.
     /// `lost`: peers that are alive, but answer no probe, and for how long.
-    pub(crate) fn look(
+    pub(crate) fn due_peers(
         &mut self,
         now: Duration,
         live: &BTreeSet<NodeId>,
@@ -105,7 +105,7 @@ mod tests {
     fn look(it: &mut Fallback, now: u64, lost: Option<u64>) -> bool {
         let live = if it.peers().is_empty() { BTreeSet::from([PEER]) } else { BTreeSet::new() };
         let lost = lost.map(|age| (PEER, secs(age))).into_iter().collect();
-        !it.look(secs(now), &live, &lost, |_| Some(1)).is_empty()
+        !it.due_peers(secs(now), &live, &lost, |_| Some(1)).is_empty()
     }
 
     #[test]
@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn there_must_be_a_tunnel_to_blame() {
         let lost = BTreeMap::from([(PEER, secs(8))]);
-        let due = Fallback::default().look(secs(0), &BTreeSet::new(), &lost, |_| Some(1));
+        let due = Fallback::default().due_peers(secs(0), &BTreeSet::new(), &lost, |_| Some(1));
         assert!(due.is_empty());
     }
 
@@ -153,7 +153,7 @@ mod tests {
         let mut it = Fallback::default();
         it.agree(secs(0), PEER, 1, secs(600));
         let due = |it: &mut Fallback, life| {
-            !it.look(secs(100), &BTreeSet::new(), &BTreeMap::new(), |_| life).is_empty()
+            !it.due_peers(secs(100), &BTreeSet::new(), &BTreeMap::new(), |_| life).is_empty()
         };
         assert!(!due(&mut it, None) && !due(&mut it, Some(1)) && due(&mut it, Some(2)));
         assert_eq!(it.agree(secs(100), PEER, 2, secs(9)), secs(500), "no pause gets shorter");

@@ -50,14 +50,14 @@ impl PlaintextFallback {
         self.changed.notified().await;
     }
 
-    /// Peers to see to now: see [`Fallback::look`].
-    pub(crate) fn look(
+    /// Peers to see to now: see [`Fallback::due_peers`].
+    pub(crate) fn due_peers(
         &self,
         live: &BTreeSet<NodeId>,
         lost: &BTreeMap<NodeId, Duration>,
     ) -> BTreeSet<NodeId> {
         let (now, life_of) = (self.started.elapsed(), |node| self.life_of(node));
-        let due = lock(&self.fallback).look(now, live, lost, life_of);
+        let due = lock(&self.fallback).due_peers(now, live, lost, life_of);
         if !due.is_empty() {
             // Some may be due for the tunnel again, and have to use it when they are tested.
             self.changed.notify_one();
@@ -87,7 +87,7 @@ impl PlaintextFallback {
         self.net.view().members.get(&node).map(|member| member.record.incarnation)
     }
 
-    fn hear(&self, from: NodeId, frame: &Frame) -> Result<Frame, FrameError> {
+    fn answer(&self, from: NodeId, frame: &Frame) -> Result<Frame, FrameError> {
         let TunnelPause { seconds } = frame.decode()?;
         let left = Duration::from_secs(seconds.into());
         let left = match self.mode {
@@ -112,7 +112,7 @@ fn pause(left: Duration) -> TunnelPause {
 
 impl Service for PlaintextFallback {
     fn handle(&self, from: NodeId, frame: Frame) -> BoxFuture<'_, Result<Option<Frame>, Failure>> {
-        let answer = self.hear(from, &frame).map(Some).map_err(Failure::from);
+        let answer = self.answer(from, &frame).map(Some).map_err(Failure::from);
         Box::pin(std::future::ready(answer))
     }
 }
@@ -137,7 +137,7 @@ mod tests {
     }
 
     fn look(pauses: &PlaintextFallback) -> BTreeSet<NodeId> {
-        pauses.look(&BTreeSet::new(), &BTreeMap::new())
+        pauses.due_peers(&BTreeSet::new(), &BTreeMap::new())
     }
 
     #[tokio::test(start_paused = true)]

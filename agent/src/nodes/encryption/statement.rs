@@ -27,7 +27,7 @@ fn text(said: &TunnelKey) -> Vec<u8> {
 }
 
 /// The statement of this node.
-pub(crate) fn say(
+pub(crate) fn sign(
     identity: &Identity,
     session: u64,
     version: u32,
@@ -59,7 +59,7 @@ mod tests {
     #[test]
     fn the_signed_text_is_frozen() {
         let identity = Identity::generate().unwrap();
-        let mut said = say(&identity, 0x0102_0304_0506_0708, 9, Some([7; 32]), 6786);
+        let mut said = sign(&identity, 0x0102_0304_0506_0708, 9, Some([7; 32]), 6786);
         let head = b"weft tunnel key v1\x01\x02\x03\x04\x05\x06\x07\x08\0\0\0\x09\x1a\x82";
         assert_eq!(text(&said), [&head[..], &[1], &[7; 32]].concat());
         said.key = None;
@@ -69,9 +69,9 @@ mod tests {
     #[test]
     fn only_the_node_itself_can_say_it() {
         let [identity, liar] = [(); 2].map(|()| Identity::generate().unwrap());
-        let said = say(&identity, 7, 1, Some([9; 32]), 6786);
+        let said = sign(&identity, 7, 1, Some([9; 32]), 6786);
         assert_eq!(check(&said), Some(identity.node()));
-        let nothing = say(&identity, 7, 1, None, 6786);
+        let nothing = sign(&identity, 7, 1, None, 6786);
         assert_eq!(check(&nothing), Some(identity.node()));
         let forged = [
             TunnelKey { session: 8, ..said.clone() },
@@ -82,7 +82,7 @@ mod tests {
             TunnelKey { key: Some([0; 32]), ..nothing.clone() },
             // What one has said, in the name of the other; and the halves in the wrong order.
             TunnelKey { identity: *liar.public(), ..said.clone() },
-            TunnelKey { signature: say(&liar, 7, 1, said.key, 6786).signature, ..said.clone() },
+            TunnelKey { signature: sign(&liar, 7, 1, said.key, 6786).signature, ..said.clone() },
             TunnelKey { signature: [said.signature[1], said.signature[0]], ..said.clone() },
             TunnelKey { identity: [0xff; 32], ..said },
         ];

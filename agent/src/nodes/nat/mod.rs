@@ -123,7 +123,7 @@ async fn locate(app: &App) {
     let mut search = Search::default();
     loop {
         aligned_timer::wait(TICK).await;
-        let Some(told) = app.encrypting.told().filter(|told| !told.roaming.is_empty()) else {
+        let Some(told) = app.encrypting.report().filter(|told| !told.roaming.is_empty()) else {
             continue;
         };
         let (view, links) = (app.mesh.view(), app.mesh.links());
@@ -176,7 +176,7 @@ impl Service for Witness {
     fn handle(&self, _: NodeId, frame: Frame) -> BoxFuture<'_, Result<Option<Frame>, Failure>> {
         Box::pin(async move {
             let asked: EndpointAsk = frame.decode()?;
-            let told = self.0.encrypting.told().unwrap_or_default();
+            let told = self.0.encrypting.report().unwrap_or_default();
             let detours = lock(&self.0.overlay.routes).detours.clone();
             // Of a tunnel that fails, the endpoint is itself a guess.
             let works = |node: &&NodeId| told.live.contains(node) && detours.via(**node).is_none();

@@ -90,13 +90,13 @@ pub struct Counters {
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Lane {
+struct LossStreak {
     losses: u32,
     since: Duration,
     heard: bool,
 }
 
-impl Lane {
+impl LossStreak {
     fn lose(&mut self, asked: Duration) {
         if self.losses == 0 {
             self.since = asked;
@@ -113,8 +113,8 @@ impl Lane {
 struct Entry {
     peer: Peer,
     known: Duration,
-    small: Lane,
-    large: Lane,
+    small: LossStreak,
+    large: LossStreak,
     /// While large ones die.
     search: Option<Search>,
     rtt: Option<Duration>,
@@ -202,7 +202,7 @@ impl Prober {
                     old.peer = peer;
                 }
                 _ => {
-                    let (small, large) = (Lane::default(), Lane::default());
+                    let (small, large) = (LossStreak::default(), LossStreak::default());
                     let (search, rtt, in_flight, turns) = (None, None, 0, 0);
                     let entry =
                         Entry { peer, known: now, small, large, search, rtt, in_flight, turns };
@@ -328,7 +328,7 @@ impl Prober {
         entry.in_flight = entry.in_flight.saturating_sub(1);
         match flight.size {
             Size::Full => {
-                entry.large = Lane { heard: true, ..Lane::default() };
+                entry.large = LossStreak { heard: true, ..LossStreak::default() };
                 entry.search = None;
             }
             Size::Tried => {
@@ -341,7 +341,7 @@ impl Prober {
                     // Large ones may have died of the same cause: judged afresh.
                     entry.large.losses = 0;
                 }
-                entry.small = Lane { heard: true, ..Lane::default() };
+                entry.small = LossStreak { heard: true, ..LossStreak::default() };
                 entry.rtt = Some(now.saturating_sub(flight.at));
             }
         }

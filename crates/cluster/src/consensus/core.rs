@@ -437,7 +437,7 @@ impl Core {
     }
 
     /// Tells the hook the present head.
-    pub(crate) fn tell_head(&self) {
+    pub(crate) fn notify_head(&self) {
         let head = self.following.replica.head();
         if let Some(hook) = lock(&self.following.head_hook).as_ref() {
             hook(head);

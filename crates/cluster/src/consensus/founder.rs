@@ -14,7 +14,7 @@ use weft_proto::wire::v1::{FoundingAsk, FoundingState, LedgerHead};
 
 use super::core::{Core, Running};
 use super::error::ConsensusError;
-use super::founding::{Answer, SETTLE, Step, decide, receive, told};
+use super::founding::{Answer, SETTLE, Step, abridged, decide, receive};
 use super::obstacles::{Obstacle, Round};
 use super::store::Seated;
 use super::sync::UNKNOWN;
@@ -212,7 +212,7 @@ impl Core {
         let nodes = self.whom_to_ask(&view);
         let ask = FoundingAsk {
             founding: self.founding.plan.id,
-            members: told(&self.founding.plan.members),
+            members: abridged(&self.founding.plan.members),
         };
         let frame = Frame::new(&ask)?;
         let mut calls = JoinSet::new();
@@ -248,7 +248,7 @@ impl Core {
             cluster,
             initialised,
             founding: self.founding.plan.id,
-            members: told(&self.founding.plan.members),
+            members: abridged(&self.founding.plan.members),
             raft_id,
         }
     }

@@ -142,7 +142,7 @@ const TOLD: usize = FoundingState::LIMIT - 128;
 
 /// The members as founding messages name them: as many as fit, and how many more there are.
 /// They are for people; lists are compared by the id of the founding.
-pub(crate) fn told(members: &[String]) -> Vec<String> {
+pub(crate) fn abridged(members: &[String]) -> Vec<String> {
     let mut size = 0;
     let fits = |member: &&String| {
         // At most three bytes say how long a name is.

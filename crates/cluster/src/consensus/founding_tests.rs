@@ -88,7 +88,7 @@ proptest! {
     #[test]
     fn any_list_fits_the_messages(count in 1usize..3000, length in 1usize..300) {
         let members: Vec<String> = (0..count).map(|n| format!("{n:0length$}")).collect();
-        let members = told(&members);
+        let members = abridged(&members);
         prop_assert!(!members.is_empty());
         let founding = FoundingId([255; 16]);
         let ask = FoundingAsk { founding, members: members.clone() };
@@ -102,9 +102,9 @@ proptest! {
 #[test]
 fn a_long_list_says_how_many_more() {
     let members: Vec<String> = (0..1000).map(|n| format!("192.0.2.{n}")).collect();
-    let told = told(&members);
+    let told = abridged(&members);
     assert_eq!(told.last().unwrap(), &format!("and {} more", 1001 - told.len()));
-    assert_eq!(super::told(&members[..200]), members[..200]);
+    assert_eq!(abridged(&members[..200]), members[..200]);
 }
 
 /// A founding: who has begun, and whom each has bound.

@@ -144,7 +144,7 @@ impl ConsensusHandle {
     /// Calls `hook` with every new head of this replica, and once now.
     pub fn on_head_changed(&self, hook: impl Fn(LedgerHead) + Send + Sync + 'static) {
         *lock(&self.core.following.head_hook) = Some(Box::new(hook));
-        self.core.tell_head();
+        self.core.notify_head();
     }
 
     /// How often ledger entries of peers were refused (other cluster, no fit).

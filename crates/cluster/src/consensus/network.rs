@@ -130,7 +130,7 @@ impl SeatClient {
             decode(&reply.body).map_err(|e| lost(e.to_string()))?;
         // An engine that has ended, of a full disk say, answers for ever that it has.
         if !matches!(result, Err(RaftError::Fatal(_))) {
-            seats.heard(self.target, node).await.map_err(|e| lost(e.to_string()))?;
+            seats.check_binding(self.target, node).await.map_err(|e| lost(e.to_string()))?;
         }
         result.map_err(|e| RPCError::RemoteError(RemoteError::new(self.target, e)))
     }

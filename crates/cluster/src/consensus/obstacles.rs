@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use weft_host::collections::CollectTree;
 use weft_proto::id::{NodeId, RaftId};
 
-use super::founding::{Answer, Plan, seat_of_address, told};
+use super::founding::{Answer, Plan, abridged, seat_of_address};
 
 /// Entries named in one message; the rest is a number.
 const NAMED: usize = 5;
@@ -183,7 +183,7 @@ pub(super) fn differs(plan: &Plan, other: &Answer) -> Obstacle {
     Obstacle::new(
         format!(
             "founding members differ: this node was given [{}], {} was given [{}]",
-            told(&plan.members).join(", "),
+            abridged(&plan.members).join(", "),
             other.name,
             other.state.members.join(", ")
         ),

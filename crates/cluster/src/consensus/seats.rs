@@ -101,7 +101,7 @@ impl Seats {
     }
 
     /// `node` was heard in `seat`: binds it, or refuses.
-    pub(crate) async fn heard(&self, seat: RaftId, node: NodeId) -> Result<(), SeatError> {
+    pub(crate) async fn check_binding(&self, seat: RaftId, node: NodeId) -> Result<(), SeatError> {
         if seat != seat_of_node(node) {
             match self.get(seat) {
                 Some(holder) if holder == node => {}
@@ -138,7 +138,7 @@ mod tests {
         for day in 0..365_u128 {
             let node = NodeId(day.to_be_bytes());
             let seat = seat_of_node(node);
-            seats.heard(seat, node).await.unwrap();
+            seats.check_binding(seat, node).await.unwrap();
             assert!(seats.answers(seat) && lock(&seats.answered).len() == 1);
             tokio::time::advance(Duration::from_secs(24 * 3600)).await;
         }

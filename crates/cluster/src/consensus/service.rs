@@ -105,7 +105,7 @@ impl Core {
         }
         self.voting
             .seats
-            .heard(message.from, from)
+            .check_binding(message.from, from)
             .await
             .map_err(|e| failure(Failure::CLUSTER, e.to_string()))?;
         let reply = deliver(&running, message).await;

@@ -48,7 +48,7 @@ pub(crate) async fn spread(core: Arc<Core>) {
     let mut ledger = core.following.replica.subscribe();
     loop {
         let head = ledger.borrow_and_update().head();
-        core.tell_head();
+        core.notify_head();
         if head.cluster.is_some()
             && let Ok(frame) = Frame::new(&head)
         {

@@ -49,7 +49,7 @@ impl Driver {
             }
         }
         self.keep_adopted();
-        self.fast.look(&mut self.sockets.kernel.raw, &self.seen.observed.links);
+        self.fast.reconcile(&mut self.sockets.kernel.raw, &self.seen.observed.links);
         self.schedule_reap();
         if let Ok(Some(what)) = &repaired {
             self.note_repair(1, what);
@@ -85,7 +85,7 @@ impl Driver {
 
     /// Others' routing rules must not lead packets for pods elsewhere.
     fn see_to_policy_routing(&mut self) {
-        let found = policy_routing::look(
+        let found = policy_routing::reconcile(
             &mut self.sockets.kernel.raw,
             &self.goal.desired,
             &self.seen.observed,
@@ -147,7 +147,7 @@ impl Driver {
 
     /// Keeps our accepts in iptables' FORWARD chain; what is there afterwards.
     fn open_forward(&mut self) -> Result<forward_chains::Found, Refused> {
-        let found = forward_chains::look(&mut self.sockets.nft, &self.goal.desired.ranges)?;
+        let found = forward_chains::observe(&mut self.sockets.nft, &self.goal.desired.ranges)?;
         if self.goal.desired.ranges.is_empty() {
             // Nothing is known yet of what should be there.
             return Ok(found);
@@ -164,7 +164,7 @@ impl Driver {
         let what = "accepts in iptables' FORWARD chain";
         self.note_repair(edits.len(), what);
         self.findings.conflicts.note(Instant::now(), [(what.to_owned(), 0)]);
-        forward_chains::look(&mut self.sockets.nft, &self.goal.desired.ranges)
+        forward_chains::observe(&mut self.sockets.nft, &self.goal.desired.ranges)
     }
 
     fn note_repair(&mut self, count: usize, what: &str) {

@@ -83,7 +83,7 @@ impl Flows {
     }
 
     /// Tells the programs what the tunnel takes now, and again what others changed.
-    fn look(&self, mtu: u32) {
+    fn set_mtu(&self, mtu: u32) {
         let mut state = lock(&self.state);
         if std::mem::replace(&mut state.mtu, mtu) != mtu || !state.is_kept() {
             state.write();
@@ -199,7 +199,7 @@ impl FastPath {
     }
 
     /// Brings the programs to where they belong, whoever took them away.
-    pub(crate) fn look(&mut self, route: &mut Requests, links: &BTreeMap<String, Link>) {
+    pub(crate) fn reconcile(&mut self, route: &mut Requests, links: &BTreeMap<String, Link>) {
         if self.settled && !self.is_on() {
             return;
         }
@@ -226,7 +226,7 @@ impl FastPath {
         route: &mut Requests,
         links: &BTreeMap<String, Link>,
     ) -> Result<(), Refused> {
-        self.flows.look(links.get(VXLAN).map_or(0, |tunnel| tunnel.mtu));
+        self.flows.set_mtu(links.get(VXLAN).map_or(0, |tunnel| tunnel.mtu));
         let devices = attach::devices(route, links)?;
         let (places, changes) = if let Ok(programs) = &self.programs {
             let places = attach::places(links, &devices);

@@ -59,7 +59,7 @@ pub(crate) fn replace(
     let done = batch.commit();
     if done.as_ref().is_err_and(|why| why.errno == nix::libc::ENOENT) {
         // The next rule set may have to be another one.
-        fib::look(socket);
+        fib::detect(socket);
     }
     done
 }

@@ -89,7 +89,7 @@ pub enum Edit {
 }
 
 /// All base chains of others on the forward hook, and those for input and output that are closed.
-pub(crate) fn look(socket: &mut Requests, ranges: &[IpNet]) -> Result<Found, Refused> {
+pub(crate) fn observe(socket: &mut Requests, ranges: &[IpNet]) -> Result<Found, Refused> {
     let (mut found, mut hooked) = (Found::default(), BTreeSet::new());
     let all = |w: &mut Writer| header(w, 0, 0);
     socket.dump(GETCHAIN, all, |_, payload| {

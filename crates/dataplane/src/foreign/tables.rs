@@ -48,13 +48,13 @@ pub(crate) fn conditions(
                     Family::V4 => "iptables",
                     Family::V6 => "ip6tables",
                 };
-                out.push(told(tool, chain));
+                out.push(chain_condition(tool, chain));
             }
             let old = || iptables_legacy::table(family, table);
             if thorough
                 && old().is_some_and(|(_, all)| iptables_legacy::names(&all, family, chain, &own))
             {
-                out.push(told(iptables_legacy::tool(family), chain));
+                out.push(chain_condition(iptables_legacy::tool(family), chain));
             }
         }
     }
@@ -121,7 +121,7 @@ fn net(bytes: &[u8], family: Family) -> Option<IpNet> {
     IpNet::new(address, length).ok()
 }
 
-fn told(tool: &str, chain: &str) -> Condition {
+fn chain_condition(tool: &str, chain: &str) -> Condition {
     let (what, hint) = if chain == JUDGE.1 {
         (
             "another program enforces network policy, too, and refuses what comes from nodes",

@@ -19,7 +19,7 @@ use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::id::NodeId;
 use weft_proto::names::WIREGUARD;
 
-use super::events::{Events, LookSchedule};
+use super::events::{Events, Schedule};
 use super::handshakes::Handshakes;
 use super::kernel::{Kernel, OpError};
 use super::model::{Key, Observed, Op};
@@ -49,7 +49,7 @@ const STAYS: Duration = Duration::from_secs(60);
 
 /// What the thread has to say.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Told {
+pub struct WireGuardReport {
     /// Public key of this node, once it can encrypt.
     pub key: Option<Key>,
     /// Nodes to which packets go through a tunnel that works.
@@ -85,7 +85,7 @@ pub struct WireGuardHandle {
     wanted: mpsc::Sender<Wanted>,
     /// Goes after the sender: the thread wakes, and finds that nobody wants anything any more.
     waker: Arc<UnixStream>,
-    told: watch::Receiver<Arc<Told>>,
+    told: watch::Receiver<Arc<WireGuardReport>>,
 }
 
 impl WireGuardDriver {
@@ -112,7 +112,7 @@ impl WireGuardHandle {
     }
 
     /// What is.
-    pub fn told(&self) -> Arc<Told> {
+    pub fn report(&self) -> Arc<WireGuardReport> {
         Arc::clone(&self.told.borrow())
     }
 }
@@ -138,7 +138,7 @@ struct Driver {
     events: Events,
     inbox: mpsc::Receiver<Wanted>,
     woken: UnixStream,
-    tell: watch::Sender<Arc<Told>>,
+    tell: watch::Sender<Arc<WireGuardReport>>,
     wanted: Option<Wanted>,
     /// What there was after the last look.
     observed: Option<Observed>,
@@ -157,7 +157,7 @@ impl Driver {
     fn new(
         config: Config,
         (inbox, woken): (mpsc::Receiver<Wanted>, UnixStream),
-        tell: watch::Sender<Arc<Told>>,
+        tell: watch::Sender<Arc<WireGuardReport>>,
     ) -> Result<Self, DataplaneError> {
         let events = Events::open();
         Ok(Self {
@@ -181,7 +181,7 @@ impl Driver {
     }
 
     fn run(mut self) {
-        let mut schedule = LookSchedule::new(Instant::now());
+        let mut schedule = Schedule::new(Instant::now());
         loop {
             let Ok(told) = self.inbox() else { return };
             let start = Instant::now();
@@ -189,12 +189,12 @@ impl Driver {
                 // What was said before the look, it sees.
                 self.events.drain(self.kernel.port());
                 let (now, repairs) = (machine::now_ms() / 1000, self.repairs);
-                let result = self.look(now);
+                let result = self.reconcile(now);
                 self.report(&result, now);
                 let (took, lacking) = (start.elapsed(), lacks_module(&result));
                 let pause = if lacking { RETRY } else { pause_after(took) };
                 let repaired = self.repairs > repairs;
-                schedule.looked(Instant::now(), (took, repaired), (pause, lacking));
+                schedule.finished(Instant::now(), (took, repaired), (pause, lacking));
             }
             if self.wait(&schedule) && self.events.drain(self.kernel.port()) {
                 schedule.changed(Instant::now());
@@ -217,7 +217,7 @@ impl Driver {
     }
 
     /// Sleeps until there is something to do; true if that is to read what was changed.
-    fn wait(&self, schedule: &LookSchedule) -> bool {
+    fn wait(&self, schedule: &Schedule) -> bool {
         let fds = [self.woken.as_fd(), self.events.fd()];
         let mut fds = fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN));
         let some = if schedule.ignores_events { &mut fds[..1] } else { &mut fds[..] };
@@ -229,7 +229,7 @@ impl Driver {
     }
 
     /// What is there, what should be, the difference; tells what the kernel refused of it.
-    fn look(&mut self, now: u64) -> Result<Vec<OpError>, Refused> {
+    fn reconcile(&mut self, now: u64) -> Result<Vec<OpError>, Refused> {
         let before = self.observed.take();
         let observed = self.observe(now)?;
         let is_off = self.config.mode == EncryptionMode::Off;
@@ -275,7 +275,7 @@ impl Driver {
 
     fn report(&mut self, result: &Result<Vec<OpError>, Refused>, now: u64) {
         let encrypts = self.config.mode != EncryptionMode::Off;
-        let mut told = Told::clone(&self.tell.borrow());
+        let mut told = WireGuardReport::clone(&self.tell.borrow());
         let observed = self.observed.as_ref().filter(|_| encrypts);
         if let Some(observed) = observed {
             told.key = observed.key();
@@ -294,7 +294,7 @@ impl Driver {
                 .map(|(node, it)| (node, Tunnel { endpoint: it.endpoint, received: it.received }))
                 .collect_tree();
             let used = told.live.iter().filter_map(seen);
-            told.quiet = self.traffic.look(self.started.elapsed(), used);
+            told.quiet = self.traffic.unanswered(self.started.elapsed(), used);
         }
         let foreign = observed.and_then(|observed| observed.foreign.as_deref());
         let trouble = trouble(&self.config, foreign, result);
@@ -436,10 +436,10 @@ mod tests {
     fn the_thread_tells_how_it_went_and_ends_with_its_handle() {
         let node = Ns::new("enc");
         let handle = node.run(|| WireGuardDriver::start(config(EncryptionMode::Prefer)).unwrap());
-        assert_eq!(handle.told().key, None);
+        assert_eq!(handle.report().key, None);
         handle.want(Wanted { mtu: 1440, ..Wanted::default() });
         eventually("a key, or a reason", || {
-            let told = handle.told();
+            let told = handle.report();
             told.key.is_some() != told.conditions.iter().any(|c| c.reason == Reason::NoEncryption)
         });
         let mut told = handle.told.clone();

@@ -97,7 +97,7 @@ impl Events {
 
 /// When the next look is due. Pure.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct LookSchedule {
+pub(crate) struct Schedule {
     pub(crate) due: Instant,
     /// Nothing need be heard until then.
     pub(crate) ignores_events: bool,
@@ -107,7 +107,7 @@ pub(crate) struct LookSchedule {
     busy: u32,
 }
 
-impl LookSchedule {
+impl Schedule {
     /// The first look is due at once.
     pub(crate) fn new(now: Instant) -> Self {
         Self { due: now, ignores_events: true, took: Duration::ZERO, busy: 0 }
@@ -123,7 +123,7 @@ impl LookSchedule {
 
     /// A look has ended that took so long. Without news the next one follows after a `pause`.
     /// `futile`: before that it could not help either.
-    pub(crate) fn looked(
+    pub(crate) fn finished(
         &mut self,
         now: Instant,
         (took, repaired): (Duration, bool),
@@ -167,22 +167,22 @@ mod tests {
     fn a_repair_comes_at_once_unless_somebody_undoes_them_all() {
         let (start, second) = (Instant::now(), Duration::from_secs(1));
         let millis = Duration::from_millis;
-        let mut schedule = LookSchedule::new(start);
+        let mut schedule = Schedule::new(start);
         assert!(schedule.due == start && schedule.ignores_events);
-        schedule.looked(start, (millis(1), false), (second, false));
+        schedule.finished(start, (millis(1), false), (second, false));
         assert!(schedule.due == start + second && !schedule.ignores_events);
         schedule.changed(start);
         assert!(schedule.due == start + millis(20) && schedule.ignores_events);
         for _ in 0..9 {
-            schedule.looked(start, (millis(1), true), (second, false));
+            schedule.finished(start, (millis(1), true), (second, false));
         }
         schedule.changed(start);
         assert_eq!(schedule.due, start + GATHER_MAX);
         // With thousands of peers.
-        schedule.looked(start, (millis(50), false), (second * 10, false));
+        schedule.finished(start, (millis(50), false), (second * 10, false));
         schedule.changed(start);
         assert_eq!(schedule.due, start + millis(450));
-        schedule.looked(start, (millis(1), false), (second * 30, true));
+        schedule.finished(start, (millis(1), false), (second * 30, true));
         assert!(schedule.ignores_events, "this kernel has no WireGuard");
     }
 }

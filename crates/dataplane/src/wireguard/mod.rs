@@ -28,5 +28,5 @@ mod quiet;
 mod tests;
 
 pub use device::is_available;
-pub use driver::{Told, Tunnel, WireGuardDriver, WireGuardHandle, remove};
+pub use driver::{Tunnel, WireGuardDriver, WireGuardHandle, WireGuardReport, remove};
 pub use plan::{Config, Endpoint, Peer, Wanted};

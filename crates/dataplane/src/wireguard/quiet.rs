@@ -29,7 +29,7 @@ pub(crate) struct Traffic(BTreeMap<NodeId, Count>);
 
 impl Traffic {
     /// Those of the peers from whom nothing comes, although packets go to them.
-    pub(crate) fn look<'a>(
+    pub(crate) fn unanswered<'a>(
         &mut self,
         now: Duration,
         peers: impl Iterator<Item = (NodeId, &'a Seen)>,
@@ -63,7 +63,7 @@ mod tests {
         let mut traffic = Traffic::default();
         let mut quiet = |now, sent, received| {
             let seen = Seen { sent, received, ..Seen::default() };
-            !traffic.look(Duration::from_secs(now), [(PEER, &seen)].into_iter()).is_empty()
+            !traffic.unanswered(Duration::from_secs(now), [(PEER, &seen)].into_iter()).is_empty()
         };
         assert!(!quiet(0, 5_000, 5_000));
         assert!(!quiet(1, 5_032, 5_000) && !quiet(60, 5_180, 5_000), "nothing but signs of life");

@@ -60,7 +60,7 @@ impl Collection {
 
 /// What was heard of a collection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Heard<T> {
+pub enum Update<T> {
     /// A list as of this version begins: what it will not name is gone.
     Begin(String),
     /// Part of the list.
@@ -90,7 +90,7 @@ pub async fn follow<T, M>(
     api: Asked,
     mut collection: Collection,
     tell: mpsc::Sender<M>,
-    wrap: impl Fn(Heard<T>) -> M,
+    wrap: impl Fn(Update<T>) -> M,
 ) where
     T: DeserializeOwned + Clone + Versioned + Send + 'static,
     M: Send,
@@ -124,7 +124,7 @@ pub async fn follow<T, M>(
             Err(Stop::Failed(failure)) => {
                 let pause = cursor.failed(&failure, api.crowd(), rand::random());
                 tracing::debug!(path = collection.path, ?failure, ?pause, "API request failed");
-                if tell.send(wrap(Heard::Failed(failure.clone()))).await.is_err() {
+                if tell.send(wrap(Update::Failed(failure.clone()))).await.is_err() {
                     return;
                 }
                 api.pause(&failure, pause).await;
@@ -165,7 +165,7 @@ async fn list<T, M>(
     page: Option<String>,
     any: bool,
     tell: &mpsc::Sender<M>,
-    wrap: &impl Fn(Heard<T>) -> M,
+    wrap: &impl Fn(Update<T>) -> M,
 ) -> Result<Rest, Stop>
 where
     T: DeserializeOwned + Clone + Versioned,
@@ -193,11 +193,11 @@ where
     let list = answer.map_err(|_| silent("a list"))?.map_err(|e| failure(&e))?;
     let version = list.metadata.resource_version.unwrap_or_default();
     if first {
-        send(tell, wrap(Heard::Begin(version.clone()))).await?;
+        send(tell, wrap(Update::Begin(version.clone()))).await?;
     }
-    send(tell, wrap(Heard::Items(list.items))).await?;
+    send(tell, wrap(Update::Items(list.items))).await?;
     if cursor.page(&version, list.metadata.continue_.as_deref()) {
-        send(tell, wrap(Heard::End(version))).await?;
+        send(tell, wrap(Update::End(version))).await?;
     }
     Ok(Rest::Goes)
 }
@@ -230,7 +230,7 @@ async fn watch<T, M>(
     cursor: &mut Cursor,
     from: &str,
     tell: &mpsc::Sender<M>,
-    wrap: &impl Fn(Heard<T>) -> M,
+    wrap: &impl Fn(Update<T>) -> M,
 ) -> Result<Rest, Stop>
 where
     T: DeserializeOwned + Clone + Versioned + Send + 'static,
@@ -249,7 +249,7 @@ where
     api.note("watch", collection.resource, answer.as_ref().ok());
     let stream = answer.map_err(|_| silent("a watch"))?.map_err(|e| failure(&e))?;
     let mut stream = std::pin::pin!(stream);
-    send(tell, wrap(Heard::Alive(None))).await?;
+    send(tell, wrap(Update::Alive(None))).await?;
     let asked = Duration::from_secs(u64::from(seconds));
     let whole = asked + Duration::from_secs(10);
     let ended = || if start.elapsed() < asked { Rest::Broke } else { Rest::Goes };
@@ -269,13 +269,13 @@ where
         spoke = true;
         let (version, heard) = match event {
             WatchEvent::Added(object) | WatchEvent::Modified(object) => {
-                (object.version().to_owned(), Heard::Put(object))
+                (object.version().to_owned(), Update::Put(object))
             }
-            WatchEvent::Deleted(object) => (object.version().to_owned(), Heard::Gone(object)),
+            WatchEvent::Deleted(object) => (object.version().to_owned(), Update::Gone(object)),
             WatchEvent::Bookmark(mark) => {
                 bookmarks = true;
                 let version = mark.metadata.resource_version;
-                (version.clone(), Heard::Alive(Some(version)))
+                (version.clone(), Update::Alive(Some(version)))
             }
             WatchEvent::Error(status) => {
                 return Err(failure(&kube::Error::Api(status)).into());

@@ -316,7 +316,7 @@ pub(crate) async fn maintain_loop(state: Arc<State>) {
         if !dense {
             close_idle(&state, &conns);
             for conn in conns.iter().filter(|c| c.is_silent()) {
-                conn::tell_swim(&state, Input::Silent(conn.node));
+                conn::send_to_swim(&state, Input::Silent(conn.node));
             }
         }
         // The pause after a failure counts for those of an earlier life, too.

@@ -4,7 +4,7 @@
 //! of the two: the one it knows, as long as that one answers ([`Holds`]). The other one has to wait
 //! for `QUARANTINE` even after the first has fallen silent, because pods outlive their agent. A
 //! machine that is refused by as many nodes as let it in gives way: it gives out no more addresses
-//! ([`Told::verdict`]). Pure.
+//! ([`Verdicts::verdict`]). Pure.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -121,7 +121,7 @@ pub struct DuplicateIdentity {
 /// The nodes that have refused this one because another machine answers under its identity. Only
 /// those count that have proved the cluster key.
 #[derive(Debug, Default)]
-pub struct Told(BTreeMap<NodeId, Verdict>);
+pub struct Verdicts(BTreeMap<NodeId, Verdict>);
 
 /// One refusal.
 #[derive(Debug)]
@@ -132,7 +132,7 @@ struct Verdict {
     remembered: bool,
 }
 
-impl Told {
+impl Verdicts {
     /// `by` has refused this node because another answers in its place.
     pub fn refused(&mut self, by: NodeId, message: String, now: Instant) {
         if self.0.len() < MAX_NODES || self.0.contains_key(&by) {
@@ -170,7 +170,7 @@ impl Told {
     }
 
     /// Who has refused this node.
-    pub fn said(&self) -> Vec<NodeId> {
+    pub fn refusers(&self) -> Vec<NodeId> {
         self.0.keys().copied().collect()
     }
 
@@ -276,12 +276,12 @@ mod tests {
     fn who_is_kept_out_by_as_many_as_let_it_in_gives_way() {
         let start = Instant::now();
         let later = start + Duration::from_secs(1);
-        let says = |told: &mut Told, by: u8| told.refused(node(by), format!("by {by}"), start);
-        let verdict = |told: &mut Told, vouching: &[u8], at: Instant| {
+        let says = |told: &mut Verdicts, by: u8| told.refused(node(by), format!("by {by}"), start);
+        let verdict = |told: &mut Verdicts, vouching: &[u8], at: Instant| {
             let vouching: Vec<_> = vouching.iter().map(|n| (node(*n), later)).collect();
             told.verdict(X, &vouching, at, REST).map(|copied| copied.by)
         };
-        let mut told = Told::default();
+        let mut told = Verdicts::default();
         assert_eq!(verdict(&mut told, &[], later), None, "alone, and nobody has said anything");
         says(&mut told, 1);
         assert_eq!(verdict(&mut told, &[], later), Some(node(1)));
@@ -294,7 +294,7 @@ mod tests {
         assert_eq!(verdict(&mut told, &[], much_later), Some(node(1)), "silence says nothing");
         assert_eq!(verdict(&mut told, &[2], much_later), None, "but another does");
         // What the other machine said of itself ends with it.
-        let mut told = Told::default();
+        let mut told = Verdicts::default();
         told.refused(X, "I am you".into(), start);
         assert_eq!(verdict(&mut told, &[], later), Some(X));
         assert_eq!(verdict(&mut told, &[1], later), None, "it is no judge of its own case");
@@ -305,7 +305,7 @@ mod tests {
     fn an_old_refusal_is_over_once_others_have_let_it_in() {
         let start = Instant::now();
         let later = start + REST;
-        let mut told = Told::default();
+        let mut told = Verdicts::default();
         told.refused(node(1), "by 1".into(), start);
         assert_eq!(told.verdict(X, &[(node(2), start)], later, REST), None);
         assert_eq!(told.verdict(X, &[], later, REST), None, "node 1 is gone, and it is cut off");
@@ -314,8 +314,8 @@ mod tests {
     #[test]
     fn strangers_wait_for_the_word_of_old_acquaintances() {
         let (start, soon, late) = (Instant::now(), Duration::ZERO, REMEMBERED);
-        let mut told = Told::default();
-        let meets = |told: &Told, earlier_life, let_in, age| {
+        let mut told = Verdicts::default();
+        let meets = |told: &Verdicts, earlier_life, let_in, age| {
             told.may_meet(node(2), earlier_life, let_in, age, start)
         };
         assert!(meets(&told, false, false, soon), "a node that founds, or joins");
@@ -333,7 +333,7 @@ mod tests {
     #[test]
     fn a_refusal_keeps_strangers_away_as_long_as_it_is_repeated() {
         let start = Instant::now();
-        let mut told = Told::default();
+        let mut told = Verdicts::default();
         told.remember(DuplicateIdentity { by: node(1), message: String::new() }, start);
         assert!(!told.is_refused(start), "an earlier life was: whoever is there now decides");
         told.refused(node(1), String::new(), start);
@@ -349,7 +349,7 @@ mod tests {
             let start = Instant::now();
             let later = start + Duration::from_secs(1);
             let goes_on = |machine: u8| {
-                let (mut told, mut vouching) = (Told::default(), Vec::new());
+                let (mut told, mut vouching) = (Verdicts::default(), Vec::new());
                 for (peer, choice) in (1..).zip(&lets_in) {
                     if *choice == machine {
                         vouching.push((node(peer), later));

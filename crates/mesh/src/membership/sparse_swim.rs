@@ -280,7 +280,7 @@ impl Swim {
     }
 
     /// All nodes that the library knows, dead ones and this node included.
-    pub fn heard(&self) -> &Roll {
+    pub fn known_members(&self) -> &Roll {
         &self.roll
     }
 

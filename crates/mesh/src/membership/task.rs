@@ -57,7 +57,7 @@ pub(crate) async fn run(state: Arc<State>, mut inputs: mpsc::Receiver<Input>) {
             let state_of_things = (lock(&state.gossip.records).generation(), swim.fingerprint());
             let mut unheard = Vec::new();
             if complete != Some(state_of_things) {
-                let heard = swim.heard();
+                let heard = swim.known_members();
                 let records = lock(&state.gossip.records);
                 let known = records.iter().filter(|r| !heard.contains(&r.node));
                 unheard = known.map(|r| (r.node, r.incarnation)).collect();
@@ -85,7 +85,7 @@ pub(crate) async fn run(state: Arc<State>, mut inputs: mpsc::Receiver<Input>) {
             state.count("member_dead");
             check_dead(&state, node);
         }
-        state.told_news();
+        state.view_changed();
     }
 }
 

@@ -25,7 +25,7 @@ struct State {
 
 impl LedgerHeadListener {
     /// A peer has told its position.
-    pub fn tell(&self, from: NodeId, head: LedgerHead) {
+    pub fn notify(&self, from: NodeId, head: LedgerHead) {
         let listener = {
             let mut state = lock(&self.0);
             if state.listener.is_none() {
@@ -58,7 +58,7 @@ mod tests {
     fn what_was_said_before_anybody_listened_is_heard() {
         let (a, b) = (NodeId([1; 16]), NodeId([2; 16]));
         let heads = LedgerHeadListener::default();
-        let tell = |node, index| heads.tell(node, LedgerHead { cluster: None, index });
+        let tell = |node, index| heads.notify(node, LedgerHead { cluster: None, index });
         tell(b, 5);
         tell(a, 1);
         tell(a, 2);

@@ -39,23 +39,23 @@ pub fn rumors(records: &[NodeRecord]) -> Vec<Frame> {
 
 /// Answers the question whether all is the same.
 pub(crate) fn leaves(state: &State, conn: &Conn, asked: &SyncSummary) -> SyncLeaves {
-    state.gossip.on_head.tell(conn.node, asked.ledger);
+    state.gossip.on_head.notify(conn.node, asked.ledger);
     let head = *lock(&state.gossip.head);
     lock(&state.gossip.records).leaves(asked, head)
 }
 
 /// Answers what the asker has where we differ.
 pub(crate) fn part(state: &State, conn: &Conn, part: SyncPart) -> Result<SyncPartReply, Failure> {
-    state.gossip.on_head.tell(conn.node, part.ledger);
+    state.gossip.on_head.notify(conn.node, part.ledger);
     let (alive, head) = (part.alive, *lock(&state.gossip.head));
     let (reply, standings) = lock(&state.gossip.records).compare_part(part, head)?;
-    told_standings(state, conn.node, alive, standings);
+    merge_standings(state, conn.node, alive, standings);
     Ok(reply)
 }
 
-fn told_standings(state: &State, from: NodeId, alive: u32, standings: Vec<Standing>) {
+fn merge_standings(state: &State, from: NodeId, alive: u32, standings: Vec<Standing>) {
     if !standings.is_empty() {
-        conn::tell_swim(state, Input::MemberTable { from, alive, standings });
+        conn::send_to_swim(state, Input::MemberTable { from, alive, standings });
     }
 }
 
@@ -73,7 +73,7 @@ pub(crate) async fn exchange(state: &Arc<State>, conn: &Arc<Conn>) {
     let Ok(frame) = Frame::new(&summary) else { return };
     let Some(reply) = ask(conn, &frame, PATIENCE).await else { return state.count("sync_failed") };
     let Ok(leaves) = reply.decode::<SyncLeaves>() else { return state.count("sync_failed") };
-    state.gossip.on_head.tell(conn.node, leaves.ledger);
+    state.gossip.on_head.notify(conn.node, leaves.ledger);
     if leaves.leaves.is_empty() {
         return;
     }
@@ -84,13 +84,13 @@ pub(crate) async fn exchange(state: &Arc<State>, conn: &Arc<Conn>) {
     let SyncPartReply { records, wanted, standings, alive, ledger } = reply;
     let doubts = records.iter().any(|record| record.node == state.own.me);
     take_records(state, conn, records);
-    state.gossip.on_head.tell(conn.node, ledger);
+    state.gossip.on_head.notify(conn.node, ledger);
     let owed = lock(&state.gossip.records).owed(&wanted, doubts);
     for rumor in rumors(&owed) {
         conn::notify(state, conn, &rumor).await;
     }
     let standings = lock(&state.gossip.records).of_known(standings, &[]);
-    told_standings(state, conn.node, alive, standings);
+    merge_standings(state, conn.node, alive, standings);
 }
 
 /// Takes in records that a peer tells; fresh ones are pushed on.
@@ -121,7 +121,7 @@ pub(crate) fn take_records(state: &State, conn: &Conn, mut records: Vec<NodeReco
     }
     lock(&state.gossip.fresh).extend(taken.fresh);
     state.gossip.fresh_wake.notify_one();
-    state.told_news();
+    state.view_changed();
 }
 
 fn some_peers(state: &State, count: usize, not: Option<NodeId>) -> Vec<Arc<Conn>> {

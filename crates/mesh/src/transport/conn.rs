@@ -159,7 +159,7 @@ pub(crate) fn started(state: &Arc<State>, conn: &Arc<Conn>) {
         (dial.failures, dial.not_before) = (0, None);
     }
     tell!(
-        is_full_mesh(state) && lock(&state.journal.losses).tells_return(conn.node),
+        is_full_mesh(state) && lock(&state.journal.losses).logs_return(conn.node),
         peer = %conn.name, node = %conn.node.short(), address = %conn.remote,
         outbound = conn.outbound, "connection established"
     );
@@ -167,17 +167,17 @@ pub(crate) fn started(state: &Arc<State>, conn: &Arc<Conn>) {
     lock(&state.gossip.records).connected(conn.node);
     lock(&state.duplicates.holds).admitted(conn.node, conn.remote, Instant::now());
     // Swim is told before its first packet can come in on the connection.
-    tell_swim(state, Input::Connected(conn.node, conn.session));
+    send_to_swim(state, Input::Connected(conn.node, conn.session));
     spawn(serve(Arc::clone(state), Arc::clone(conn)));
     if conn.outbound {
         let (state, conn) = (Arc::clone(state), Arc::clone(conn));
         spawn(async move { sync::exchange(&state, &conn).await });
     }
     state.transport.pool_changed.send_modify(|n| *n += 1);
-    state.told_news();
+    state.view_changed();
 }
 
-pub(crate) fn tell_swim(state: &State, input: Input) {
+pub(crate) fn send_to_swim(state: &State, input: Input) {
     if state.membership.swim.try_send(input).is_err() {
         state.count("swim_dropped");
     }
@@ -241,7 +241,7 @@ fn ended(state: &State, conn: &Conn) {
         ) {
             let message = printable(&String::from_utf8_lossy(&close.reason), 600);
             if code == Failure::CLONE {
-                state.told_copied(
+                state.refused_as_copy(
                     conn.node,
                     format!("`{}` at {}: {message}", conn.name, conn.remote),
                 );
@@ -274,9 +274,9 @@ fn ended(state: &State, conn: &Conn) {
         told.is_some(),
         peer = %conn.name, address = %conn.remote, missed, "connection {what}: {why}"
     );
-    tell_swim(state, input);
+    send_to_swim(state, input);
     state.transport.pool_changed.send_modify(|n| *n += 1);
-    state.told_news();
+    state.view_changed();
 }
 
 /// The one frame of a stream, with the room it has until it is dealt with.
@@ -383,7 +383,7 @@ async fn handle(
     let service = read(&state.transport.services).get(&frame.kind).cloned();
     if frame.is::<Swim>() {
         let Swim(packet) = frame.decode()?;
-        tell_swim(state, Input::Packet(conn.node, packet));
+        send_to_swim(state, Input::Packet(conn.node, packet));
         return Ok(None);
     }
     if frame.is::<Relayed>() {
@@ -417,7 +417,7 @@ async fn handle(
     }
     if frame.is::<LedgerHead>() {
         let head = frame.decode()?;
-        state.gossip.on_head.tell(conn.node, head);
+        state.gossip.on_head.notify(conn.node, head);
         return Ok(None);
     }
     if frame.is::<Echo>() {

@@ -34,7 +34,7 @@ impl DisconnectLog {
     }
 
     /// Whether a new connection to this node is to be told: unless its loss was not.
-    pub(crate) fn tells_return(&self, node: NodeId) -> bool {
+    pub(crate) fn logs_return(&self, node: NodeId) -> bool {
         self.0.get(&node).is_none_or(|loss| loss.told)
     }
 }
@@ -50,13 +50,13 @@ mod tests {
         let at = |second| start + Duration::from_secs(second);
         let [flaps, other] = [1, 2].map(|n| NodeId([n; 16]));
         let mut losses = DisconnectLog::default();
-        assert!(losses.tells_return(flaps), "the first connection");
+        assert!(losses.logs_return(flaps), "the first connection");
         let (mut lost, mut untold, mut back) = (0, 0, 0);
         for second in (0..DAY).step_by(10) {
             if let Some(missed) = losses.add(flaps, at(second)) {
                 (lost, untold) = (lost + 1, untold + missed);
             }
-            back += usize::from(losses.tells_return(flaps));
+            back += usize::from(losses.logs_return(flaps));
         }
         assert!((1440..=1450).contains(&lost), "{lost}");
         assert_eq!(back, lost, "each loss that is told, and its end");

@@ -247,7 +247,7 @@ async fn elsewhere(state: &Arc<State>, peer: &Hello, from: SocketAddr) -> Option
 fn met_copy(state: &State, other: &Hello, address: SocketAddr) {
     state.count("copies_met");
     if state.own.session >= other.session {
-        state.told_copied(
+        state.refused_as_copy(
             state.own.me,
             format!(
                 "`{}` at {address}, which started earlier: we have the same identity {}; stop one \
@@ -262,7 +262,7 @@ fn met_copy(state: &State, other: &Hello, address: SocketAddr) {
 /// Shows a node that is refused who does so, and that this one knows the cluster key: otherwise
 /// anybody could stop a node by refusing it as a copy, or by saying that there is a cluster already.
 /// The proof goes over a stream of its own.
-async fn tell_proof(quic: &quinn::Connection, ack: &HelloAck) {
+async fn send_proof(quic: &quinn::Connection, ack: &HelloAck) {
     let Ok(frame) = Frame::new(ack) else { return };
     let Ok(mut stream) = quic.open_uni().await else { return };
     if write_frame(&mut stream, &frame).await.is_ok() {
@@ -270,8 +270,8 @@ async fn tell_proof(quic: &quinn::Connection, ack: &HelloAck) {
     }
 }
 
-/// The other end of [`tell_proof`].
-async fn hear_proof(
+/// The other end of [`send_proof`].
+async fn receive_proof(
     state: &State,
     quic: &quinn::Connection,
     exporter: &[u8; 32],
@@ -422,14 +422,14 @@ async fn greet(
     };
     if answer.is::<Failure>() {
         let failure: Failure = answer.decode().map_err(|e| Rejected::Broken(e.to_string()))?;
-        let proved = hear_proof(state, quic, &exporter, key).await;
+        let proved = receive_proof(state, quic, &exporter, key).await;
         if let Some(peer) = proved.as_ref().filter(|_| failure.code == Failure::CLONE) {
             if peer.node == state.own.me {
                 met_copy(state, peer, canonical(address));
             } else {
                 let name = printable(&peer.name, 253);
                 let said = printable(&failure.message, 600);
-                state.told_copied(peer.node, format!("`{name}` at {address}: {said}"));
+                state.refused_as_copy(peer.node, format!("`{name}` at {address}: {said}"));
             }
         }
         return Err(refuse(false, failure, proved.as_ref()));
@@ -554,7 +554,7 @@ async fn accept(
             // Until the peer has it (or the deadline of all this).
             let _ = tokio::time::timeout(Duration::from_secs(2), async {
                 if let Ok(which) = proved {
-                    tell_proof(&quic, &ack(which)).await;
+                    send_proof(&quic, &ack(which)).await;
                 }
                 send.stopped().await
             })

@@ -48,7 +48,7 @@ impl Silence {
 
     /// How long it lasts. If this node itself stood still for a while (a machine that is paused or
     /// out of memory), it has not read yet what came meanwhile, and must not blame its neighbours.
-    fn look(&mut self, packets: u64, now: Instant) -> Duration {
+    fn measure(&mut self, packets: u64, now: Instant) -> Duration {
         let since = now.saturating_duration_since(self.looked).min(LOOK);
         self.lasts = if packets == self.packets { self.lasts + since } else { Duration::ZERO };
         (self.packets, self.looked) = (packets, now);
@@ -177,7 +177,7 @@ impl Conn {
     /// True if nothing has come for longer than keep-alives allow. Asked once a second.
     pub(crate) fn is_silent(&self) -> bool {
         let packets = self.quic.stats().udp_rx.datagrams;
-        lock(&self.silence).look(packets, Instant::now()) > SILENT
+        lock(&self.silence).measure(packets, Instant::now()) > SILENT
     }
 
     /// True if the key that let the peer in is still one of these.
@@ -333,8 +333,9 @@ mod tests {
     fn who_stood_still_itself_takes_nobody_for_silent() {
         let start = Instant::now();
         let mut silence = Silence::new(start);
-        let mut silent =
-            |packets, second| silence.look(packets, start + Duration::from_secs(second)) > SILENT;
+        let mut silent = |packets, second| {
+            silence.measure(packets, start + Duration::from_secs(second)) > SILENT
+        };
         // Keep-alives come every three seconds; then this node is paused for half a minute.
         assert!(![1, 2, 3, 33].into_iter().any(|second| silent(7, second)));
         // Now it has read what came.

@@ -28,7 +28,7 @@ pub fn is_missing() -> bool {
 }
 
 /// To be called when the kernel has refused a rule set because it lacks something.
-pub fn look(socket: &mut Requests) {
+pub fn detect(socket: &mut Requests) {
     if !is_missing() && !knows(socket, INET, Rule::default().fib_source_local()) {
         tracing::info!("this kernel has no nftables expression `fib`: other rules do instead");
         MISSING.store(true, Ordering::Relaxed);

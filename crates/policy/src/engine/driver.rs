@@ -254,7 +254,7 @@ impl Driver {
                 self.schedule.look_at.min(now + thread::gather(self.findings.repairs_in_a_row));
         }
         if log {
-            self.tell_drops(now);
+            self.log_drops(now);
         }
         if now >= self.schedule.sysctl_check_at {
             self.schedule.sysctl_check_at = now + GLANCE;
@@ -296,7 +296,7 @@ impl Driver {
     fn recovered(&mut self) {
         self.rules.table.errors.clear();
         if self.findings.error.take().is_some() {
-            self.tell_applied();
+            self.publish_applied();
         }
         if self.findings.said.all_over() {
             tracing::info!("policy is applied again");
@@ -426,12 +426,12 @@ impl Driver {
         self.knowledge.world.pod_at(ip).is_none() && self.knowledge.world.node_at(ip).is_none()
     }
 
-    fn tell_drops(&mut self, now: Instant) {
+    fn log_drops(&mut self, now: Instant) {
         let drops = self.sockets.log.as_mut().map(Reader::read).unwrap_or_default();
         let peers = drops.iter().filter_map(Drop::peer);
         self.shared.wanted.add(peers.filter(|ip| self.is_stranger(*ip)));
         for drop in drops {
-            self.findings.drop_counters.tell(&self.knowledge.world, drop, now);
+            self.findings.drop_counters.log(&self.knowledge.world, drop, now);
         }
     }
 }

@@ -107,7 +107,7 @@ impl DropCounters {
     }
 
     /// Writes a refused packet to the log, unless there is too much of it.
-    pub(super) fn tell(&mut self, world: &World, drop: Drop, now: Instant) {
+    pub(super) fn log(&mut self, world: &World, drop: Drop, now: Instant) {
         if self.limiter.admit(drop, now) {
             self.logged += 1;
             tracing::info!(target: "weft_agent::policy", "{}", line(world, &drop));

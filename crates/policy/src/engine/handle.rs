@@ -76,14 +76,14 @@ pub(super) struct Applied {
 }
 
 #[derive(Default)]
-pub(super) struct Told {
+pub(super) struct EngineReport {
     pub(super) report: PolicyReport,
     pub(super) conditions: Vec<Condition>,
 }
 
 pub(super) struct Shared {
     pub(super) inbox: Mutex<Inbox>,
-    pub(super) told: Mutex<Told>,
+    pub(super) told: Mutex<EngineReport>,
     pub(super) applied: watch::Sender<Applied>,
     pub(super) wanted: Wanted,
     lookup: RwLock<Option<Arc<dyn PodLookup>>>,

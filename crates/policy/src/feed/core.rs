@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use crate::feed::problems::DENIED_S;
-use weft_kube::watch::{Failure, Heard};
+use weft_kube::watch::{Failure, Update};
 
 /// A collection that is followed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -257,11 +257,11 @@ impl<B: Clone + Speaks> Core<B> {
 
     /// Every object that can matter is known and given to the world.
     pub(super) fn synced(&self) -> bool {
-        self.told() && self.held.is_empty() && self.early.is_none()
+        self.is_synced() && self.held.is_empty() && self.early.is_none()
     }
 
     /// What is followed from the start is complete, and what its policies need.
-    fn told(&self) -> bool {
+    fn is_synced(&self) -> bool {
         let ready = |source: Source| !self.has_any(source) || self.ready(source);
         FIRST.into_iter().all(|source| self.complete(source)) && FIRST.into_iter().all(ready)
     }
@@ -299,59 +299,59 @@ impl<B: Clone + Speaks> Core<B> {
     }
 
     /// Takes in what a watch said.
-    pub(super) fn hear(
+    pub(super) fn handle_update(
         &mut self,
         source: Source,
-        heard: Heard<Object<B>>,
+        heard: Update<Object<B>>,
         now: Instant,
     ) -> Step<B> {
         let mut ops = Vec::new();
         let progress = self.progress.entry(source).or_default();
         match &heard {
-            Heard::Failed(_) | Heard::Answer(_) => {}
+            Update::Failed(_) | Update::Answer(_) => {}
             _ => {
                 progress.heard = Some(now);
                 (progress.trouble, progress.denied, progress.missed) = (None, None, None);
                 progress.lost = false;
                 // Only a whole list tells what there is.
-                progress.absent &= matches!(heard, Heard::Begin(_) | Heard::Items(_));
+                progress.absent &= matches!(heard, Update::Begin(_) | Update::Items(_));
             }
         }
         let upto = match &heard {
-            Heard::End(version) | Heard::Alive(Some(version)) => Some(version),
-            Heard::Put(object) | Heard::Gone(object) => Some(&object.version),
+            Update::End(version) | Update::Alive(Some(version)) => Some(version),
+            Update::Put(object) | Update::Gone(object) => Some(&object.version),
             _ => None,
         };
         progress.version = upto.and_then(|v| v.parse().ok()).unwrap_or(progress.version);
         match heard {
-            Heard::Begin(version) => {
+            Update::Begin(version) => {
                 progress.list = progress.list.wrapping_add(1);
                 self.compare(source, number(&version));
             }
-            Heard::Items(items) => {
+            Update::Items(items) => {
                 for object in items {
                     self.put(source, object, &mut ops);
                 }
             }
-            Heard::Put(object) => self.put(source, object, &mut ops),
-            Heard::Answer(object) => {
+            Update::Put(object) => self.put(source, object, &mut ops),
+            Update::Answer(object) => {
                 self.put(source, object.clone(), &mut ops);
                 self.answer(source, object.key, &mut ops);
             }
-            Heard::Gone(object) => {
+            Update::Gone(object) => {
                 self.gone(source, &object.key, number(&object.version), &mut ops);
             }
-            Heard::End(_) => {
+            Update::End(_) => {
                 progress.complete = true;
                 let list = progress.list;
                 self.forget(source, |seen| seen.list != list, &mut ops);
             }
-            Heard::Alive(_) => {}
-            Heard::Failed(failure) => self.failed(source, failure, now, &mut ops),
+            Update::Alive(_) => {}
+            Update::Failed(failure) => self.failed(source, failure, now, &mut ops),
         }
         let start = self.start();
         self.release(&mut ops);
-        if self.told()
+        if self.is_synced()
             && let Some(early) = self.early.take()
         {
             replace(early, &mut ops);

@@ -45,8 +45,8 @@ impl Feed {
         Self { core, world: World::new(), followed, now: Instant::now() }
     }
 
-    fn hear(&mut self, source: Source, heard: Heard<Object<u64>>) {
-        let step = self.core.hear(source, heard, self.now);
+    fn hear(&mut self, source: Source, heard: Update<Object<u64>>) {
+        let step = self.core.handle_update(source, heard, self.now);
         for op in &step.ops {
             if let Op::Put(source, _, body) = op {
                 for need in source.needs(body.of_nodes()) {
@@ -87,10 +87,10 @@ impl Feed {
     }
 
     fn list_at(&mut self, at: u64, source: Source, objects: &[(&str, u64)]) {
-        self.hear(source, Heard::Begin(at.to_string()));
+        self.hear(source, Update::Begin(at.to_string()));
         let items = objects.iter().map(|(key, version)| object(key, *version)).collect();
-        self.hear(source, Heard::Items(items));
-        self.hear(source, Heard::End(at.to_string()));
+        self.hear(source, Update::Items(items));
+        self.hear(source, Update::End(at.to_string()));
     }
 }
 
@@ -102,7 +102,7 @@ fn without_policies_other_pods_are_not_asked_for() {
     feed.list(Source::Namespaces, &[]);
     feed.list(Source::LocalPods, &[("a/x", 1)]);
     assert!(!feed.core.synced());
-    feed.hear(Source::ClusterPolicies, Heard::Failed(Failure::Absent));
+    feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Absent));
     assert!(feed.core.synced());
     assert_eq!(feed.followed, FIRST);
     assert!(feed.core.sources().iter().all(|s| s.trouble.is_none()));
@@ -112,12 +112,12 @@ fn without_policies_other_pods_are_not_asked_for() {
 fn a_policy_waits_for_its_peers() {
     let mut feed = Feed::new();
     feed.list(Source::LocalPods, &[]);
-    feed.hear(Source::ClusterPolicies, Heard::Failed(Failure::Absent));
+    feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Absent));
     feed.list(Source::Policies, &[("a/p", 5)]);
     assert_eq!(feed.followed[4..], [Source::OtherPods]);
     feed.list(Source::Namespaces, &[("a", 1)]);
-    feed.hear(Source::Policies, Heard::Put(object("a/q", 6)));
-    feed.hear(Source::Policies, Heard::Gone(object("a/p", 7)));
+    feed.hear(Source::Policies, Update::Put(object("a/q", 6)));
+    feed.hear(Source::Policies, Update::Gone(object("a/p", 7)));
     assert!(!feed.core.synced());
     assert_eq!(feed.world.len(), 1);
     feed.list(Source::OtherPods, &[("a/y", 2)]);
@@ -127,15 +127,15 @@ fn a_policy_waits_for_its_peers() {
     // Its kind is installed later, and nothing starts twice.
     feed.list(Source::ClusterPolicies, &[("c", 9)]);
     assert!(feed.core.synced() && feed.followed.len() == 5, "it does not speak of Nodes");
-    feed.hear(Source::ClusterPolicies, Heard::Put(object("d", 14)));
+    feed.hear(Source::ClusterPolicies, Update::Put(object("d", 14)));
     assert_eq!(feed.followed[5..], [Source::Nodes]);
     assert_eq!((feed.core.synced(), feed.world.len()), (false, 4));
     feed.list(Source::Nodes, &[]);
     assert_eq!((feed.core.synced(), feed.world.len()), (true, 5));
     // ... and removed again.
-    feed.hear(Source::ClusterPolicies, Heard::Failed(Failure::Absent));
+    feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Absent));
     feed.now += std::time::Duration::from_secs(DENIED_S);
-    feed.hear(Source::ClusterPolicies, Heard::Failed(Failure::Absent));
+    feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Absent));
     assert_eq!(feed.world.len(), 3);
 }
 
@@ -156,7 +156,7 @@ fn a_404_now_and_then_lifts_nothing() {
         }
         let mut absent = |after: u64| {
             feed.now += std::time::Duration::from_secs(after);
-            feed.hear(Source::ClusterPolicies, Heard::Failed(Failure::Absent));
+            feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Absent));
             let lost = feed.core.sources().iter().any(|source| source.lost);
             (feed.world.clone(), feed.core.synced(), lost)
         };
@@ -168,18 +168,18 @@ fn a_404_now_and_then_lifts_nothing() {
             assert_eq!(absent(after), (World::new(), true, true));
         }
         // Another failure in between is not as old as that, and does not end it.
-        feed.hear(Source::ClusterPolicies, Heard::Failed(Failure::Unavailable("refused".into())));
+        feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Unavailable("refused".into())));
         let state = feed.core.sources().into_iter().find(|s| s.source == Source::ClusterPolicies);
         let since = state.and_then(|state| Some(state.trouble.filter(|_| state.lost)?.0));
         assert_eq!(since, Some(feed.now));
-        feed.hear(Source::ClusterPolicies, Heard::Failed(Failure::Absent));
+        feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Absent));
         assert!(feed.core.sources().iter().any(|source| source.lost));
         feed.list(Source::ClusterPolicies, &[("guard", 1)]);
         assert_eq!(feed.world, guard);
-        feed.hear(Source::ClusterPolicies, Heard::Failed(Failure::Absent));
-        feed.hear(Source::ClusterPolicies, Heard::Alive(None));
+        feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Absent));
+        feed.hear(Source::ClusterPolicies, Update::Alive(None));
         feed.now += std::time::Duration::from_secs(3600);
-        feed.hear(Source::ClusterPolicies, Heard::Failed(Failure::Absent));
+        feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Absent));
         assert_eq!(feed.world, guard, "that was long ago");
     }
 }
@@ -193,7 +193,7 @@ fn who_speaks_of_nodes_no_more_does_not_wait_for_them() {
     feed.list(Source::ClusterPolicies, &[("c", 14)]);
     feed.list(Source::OtherPods, &[]);
     assert!(feed.world.is_empty() && !feed.core.synced());
-    feed.hear(Source::ClusterPolicies, Heard::Put(object("c", 15)));
+    feed.hear(Source::ClusterPolicies, Update::Put(object("c", 15)));
     assert!(feed.core.synced());
     feed.list(Source::Nodes, &[]);
     assert_eq!(feed.world[&(Kind::Other(Source::ClusterPolicies), "c".to_owned())], 15);
@@ -208,8 +208,8 @@ fn a_policy_stays_until_the_one_that_replaces_it_is_in_force() {
     }
     feed.list(Source::ClusterPolicies, &[("old", 11)]);
     feed.list(Source::OtherPods, &[]);
-    feed.hear(Source::ClusterPolicies, Heard::Put(object("new", 14)));
-    feed.hear(Source::ClusterPolicies, Heard::Gone(object("old", 15)));
+    feed.hear(Source::ClusterPolicies, Update::Put(object("new", 14)));
+    feed.hear(Source::ClusterPolicies, Update::Gone(object("old", 15)));
     let policy = |key: &str| (Kind::Other(Source::ClusterPolicies), key.to_owned());
     assert_eq!(feed.world, World::from([(policy("old"), 11)]));
     feed.list(Source::Nodes, &[]);
@@ -222,25 +222,25 @@ fn trouble_is_told_and_changes_nothing() {
     let mut feed = Feed::new();
     feed.list(Source::LocalPods, &[("a/x", 1)]);
     let before = feed.world.clone();
-    feed.hear(Source::LocalPods, Heard::Failed(Failure::Unavailable("refused".into())));
+    feed.hear(Source::LocalPods, Update::Failed(Failure::Unavailable("refused".into())));
     feed.now += std::time::Duration::from_secs(9);
-    feed.hear(Source::LocalPods, Heard::Failed(Failure::Forbidden("no list".into())));
+    feed.hear(Source::LocalPods, Update::Failed(Failure::Forbidden("no list".into())));
     let state = feed.core.sources().into_iter().find(|s| s.source == Source::LocalPods).unwrap();
     let (since, failure) = state.trouble.unwrap();
     assert_eq!(failure, Failure::Forbidden("no list".into()));
     assert_eq!(feed.now.duration_since(since).as_secs(), 9);
     assert!(state.complete);
     assert_eq!(feed.world, before);
-    feed.hear(Source::LocalPods, Heard::Alive(None));
+    feed.hear(Source::LocalPods, Update::Alive(None));
     assert!(feed.core.sources().iter().all(|s| s.trouble.is_none()));
     feed.list(Source::Namespaces, &[]);
     // What may not be read is no reason to wait only where it may be missing.
     feed.list(Source::Policies, &[]);
     assert!(!feed.core.synced());
-    feed.hear(Source::ClusterPolicies, Heard::Failed(Failure::Forbidden("no".into())));
+    feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Forbidden("no".into())));
     assert!(!feed.core.synced());
     feed.now += std::time::Duration::from_secs(DENIED_S);
-    feed.hear(Source::ClusterPolicies, Heard::Failed(Failure::Forbidden("no".into())));
+    feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Forbidden("no".into())));
     assert!(feed.core.synced());
     assert!(feed.core.sources().iter().any(|s| s.trouble.is_some()));
 }
@@ -251,9 +251,9 @@ fn a_server_that_has_just_started_does_not_lift_policies() {
     let mut feed = Feed::new();
     feed.core.expect_memory([Source::ClusterPolicies].into());
     feed.recall(&[(Source::ClusterPolicies, "guard", 1)]);
-    feed.hear(Source::ClusterPolicies, Heard::Failed(Failure::Unavailable("refused".into())));
+    feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Unavailable("refused".into())));
     feed.now += std::time::Duration::from_secs(600);
-    feed.hear(Source::ClusterPolicies, Heard::Failed(Failure::Forbidden("no roles yet".into())));
+    feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Forbidden("no roles yet".into())));
     for source in [Source::LocalPods, Source::Namespaces, Source::Policies] {
         feed.list(source, &[]);
     }
@@ -268,14 +268,14 @@ fn a_server_that_has_just_started_does_not_lift_policies() {
 fn an_older_answer_does_not_overrule_the_watch() {
     let mut feed = Feed::new();
     feed.list(Source::LocalPods, &[]);
-    feed.hear(Source::LocalPods, Heard::Put(object("a/x", 11)));
-    feed.hear(Source::LocalPods, Heard::Answer(object("a/x", 10)));
+    feed.hear(Source::LocalPods, Update::Put(object("a/x", 11)));
+    feed.hear(Source::LocalPods, Update::Answer(object("a/x", 10)));
     let state = feed.core.sources().remove(0);
     assert_eq!((state.source, state.version), (Source::LocalPods, 11));
     assert_eq!(feed.world[&(Kind::Pod, "a/x".to_owned())], 11);
     assert!(feed.core.knows(Source::LocalPods, "a/x"));
     // One that was only asked for is forgotten by the next list, too.
-    feed.hear(Source::LocalPods, Heard::Answer(object("a/y", 12)));
+    feed.hear(Source::LocalPods, Update::Answer(object("a/y", 12)));
     feed.list(Source::LocalPods, &[("a/x", 13)]);
     assert_eq!(feed.world.len(), 1);
 }
@@ -286,7 +286,7 @@ fn a_server_that_was_set_back_is_believed() {
     let mut feed = Feed::new();
     feed.list_at(90, Source::LocalPods, &[("a/x", 50), ("a/moved", 10), ("a/new", 80)]);
     feed.list_at(90, Source::Namespaces, &[("a", 70)]);
-    feed.hear(Source::ClusterPolicies, Heard::Failed(Failure::Absent));
+    feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Absent));
     feed.list_at(90, Source::Policies, &[("a/p", 60)]);
     feed.list_at(90, Source::OtherPods, &[("a/back", 85)]);
     // Whichever list comes first, a pod may have been on the other side.
@@ -297,8 +297,8 @@ fn a_server_that_was_set_back_is_believed() {
     let pods: Vec<_> = feed.world.iter().map(|((_, key), body)| (key.as_str(), *body)).collect();
     assert_eq!(pods, [("a/back", 30), ("a/moved", 5), ("a/x", 20), ("a", 1), ("a/p", 9)]);
     // From here on versions count as before.
-    feed.hear(Source::LocalPods, Heard::Put(object("a/x", 43)));
-    feed.hear(Source::LocalPods, Heard::Answer(object("a/x", 42)));
+    feed.hear(Source::LocalPods, Update::Put(object("a/x", 43)));
+    feed.hear(Source::LocalPods, Update::Answer(object("a/x", 42)));
     assert_eq!(feed.world[&(Kind::Pod, "a/x".to_owned())], 43);
 }
 
@@ -309,12 +309,12 @@ fn a_pod_made_again_elsewhere_survives_the_end_of_the_old_one() {
         feed.list(Source::LocalPods, &[("a/web-0", 10)]);
         feed.list(Source::OtherPods, &[]);
         if new_first {
-            feed.hear(Source::OtherPods, Heard::Put(object("a/web-0", 20)));
-            feed.hear(Source::LocalPods, Heard::Put(object("a/web-0", 11)));
-            feed.hear(Source::LocalPods, Heard::Gone(object("a/web-0", 12)));
+            feed.hear(Source::OtherPods, Update::Put(object("a/web-0", 20)));
+            feed.hear(Source::LocalPods, Update::Put(object("a/web-0", 11)));
+            feed.hear(Source::LocalPods, Update::Gone(object("a/web-0", 12)));
         } else {
-            feed.hear(Source::LocalPods, Heard::Gone(object("a/web-0", 12)));
-            feed.hear(Source::OtherPods, Heard::Put(object("a/web-0", 20)));
+            feed.hear(Source::LocalPods, Update::Gone(object("a/web-0", 12)));
+            feed.hear(Source::OtherPods, Update::Put(object("a/web-0", 20)));
         }
         assert_eq!(feed.world[&(Kind::Pod, "a/web-0".to_owned())], 20);
     }
@@ -325,11 +325,11 @@ fn a_pod_made_again_elsewhere_survives_the_end_of_the_old_one() {
 fn the_late_end_of_a_predecessor_takes_nobody_else_along() {
     let mut feed = Feed::new();
     feed.list(Source::LocalPods, &[("a/web-0", 10)]);
-    feed.hear(Source::LocalPods, Heard::Answer(object("a/web-0", 20)));
-    feed.hear(Source::LocalPods, Heard::Gone(object("a/web-0", 12)));
+    feed.hear(Source::LocalPods, Update::Answer(object("a/web-0", 20)));
+    feed.hear(Source::LocalPods, Update::Gone(object("a/web-0", 12)));
     assert_eq!(feed.world, World::from([((Kind::Pod, "a/web-0".to_owned()), 20)]));
-    feed.hear(Source::LocalPods, Heard::Put(object("a/web-0", 20)));
-    feed.hear(Source::LocalPods, Heard::Gone(object("a/web-0", 21)));
+    feed.hear(Source::LocalPods, Update::Put(object("a/web-0", 20)));
+    feed.hear(Source::LocalPods, Update::Gone(object("a/web-0", 21)));
     assert!(feed.world.is_empty());
 }
 
@@ -338,9 +338,9 @@ fn the_late_end_of_a_predecessor_takes_nobody_else_along() {
 fn a_late_list_does_not_bring_back_the_old_pod() {
     let mut feed = Feed::new();
     feed.list_at(90, Source::LocalPods, &[("a/web-0", 90)]);
-    feed.hear(Source::OtherPods, Heard::Put(object("a/web-0", 120)));
+    feed.hear(Source::OtherPods, Update::Put(object("a/web-0", 120)));
     feed.list_at(100, Source::LocalPods, &[("a/web-0", 90)]);
-    feed.hear(Source::LocalPods, Heard::Gone(object("a/web-0", 110)));
+    feed.hear(Source::LocalPods, Update::Gone(object("a/web-0", 110)));
     assert_eq!(feed.world[&(Kind::Pod, "a/web-0".to_owned())], 120);
 }
 
@@ -351,7 +351,7 @@ fn what_is_told_replaces_what_is_remembered_at_once() {
     feed.list(Source::LocalPods, &[("a/x", 50)]);
     assert!(feed.world.is_empty(), "it could be all that will be told for a long time");
     // An ADD asks for its pod: that answer is waited for.
-    feed.hear(Source::LocalPods, Heard::Answer(object("a/new", 60)));
+    feed.hear(Source::LocalPods, Update::Answer(object("a/new", 60)));
     assert_eq!(feed.world.len(), 1);
     feed.recall(&[
         (Source::LocalPods, "a/x", 5),
@@ -365,9 +365,9 @@ fn what_is_told_replaces_what_is_remembered_at_once() {
     assert_eq!((feed.world[&pod("a/x")], feed.world[&pod("a/new")], feed.world.len()), (5, 60, 6));
     let before = feed.world.clone();
     feed.list(Source::Namespaces, &[("a", 51)]);
-    feed.hear(Source::ClusterPolicies, Heard::Failed(Failure::Absent));
+    feed.hear(Source::ClusterPolicies, Update::Failed(Failure::Absent));
     feed.list(Source::Policies, &[("a/p", 52)]);
-    feed.hear(Source::LocalPods, Heard::Gone(object("a/new", 61)));
+    feed.hear(Source::LocalPods, Update::Gone(object("a/new", 61)));
     assert!(feed.world == before && !feed.core.synced(), "pods elsewhere are not told yet");
     feed.list(Source::OtherPods, &[("c/z", 53)]);
     assert!(feed.core.synced());
@@ -387,8 +387,8 @@ fn pods_that_come_and_go_while_the_memory_is_needed_leave_nothing() {
     feed.list(Source::LocalPods, &[]);
     for n in 0..1000 {
         let key = format!("a/{n}");
-        feed.hear(Source::LocalPods, Heard::Put(object(&key, 10 + 2 * n)));
-        feed.hear(Source::LocalPods, Heard::Gone(object(&key, 11 + 2 * n)));
+        feed.hear(Source::LocalPods, Update::Put(object(&key, 10 + 2 * n)));
+        feed.hear(Source::LocalPods, Update::Gone(object(&key, 11 + 2 * n)));
     }
     assert!(feed.core.early.is_some_and(|early| early.told.is_empty()));
 }
@@ -463,18 +463,18 @@ proptest! {
             match event {
                 Event::Put(n) => {
                     objects.insert(name(n), version);
-                    feed.hear(source, Heard::Put(object(&name(n), version)));
+                    feed.hear(source, Update::Put(object(&name(n), version)));
                 }
                 Event::Delete(n) => {
                     if objects.remove(&name(n)).is_some() {
-                        feed.hear(source, Heard::Gone(object(&name(n), version)));
+                        feed.hear(source, Update::Gone(object(&name(n), version)));
                     }
                 }
                 Event::Relist(names) => {
                     *objects = names.iter().map(|n| (name(*n), version)).collect();
                     tell(&mut feed, &server, source);
                 }
-                Event::Fail => feed.hear(source, Heard::Failed(Failure::Unavailable("x".into()))),
+                Event::Fail => feed.hear(source, Update::Failed(Failure::Unavailable("x".into()))),
             }
         }
         // Everything that is followed is listed in the end.

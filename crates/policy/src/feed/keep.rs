@@ -177,7 +177,7 @@ mod tests {
     use super::super::core::Op;
     use super::super::{Core, Known};
     use super::*;
-    use weft_kube::watch::{Failure, Heard};
+    use weft_kube::watch::{Failure, Update};
     use weft_testkit::TempDir;
 
     fn source(complete: bool, failing: bool, heard: bool) -> SourceState {
@@ -288,11 +288,15 @@ mod tests {
     fn two_who_write_do_not_lose_the_file() {
         let mut core = Core::new().0;
         for source in [Source::LocalPods, Source::Namespaces, Source::Policies] {
-            for heard in [Heard::Begin("7".into()), Heard::End("7".into())] {
-                core.hear(source, heard, Instant::now());
+            for heard in [Update::Begin("7".into()), Update::End("7".into())] {
+                core.handle_update(source, heard, Instant::now());
             }
         }
-        core.hear(Source::ClusterPolicies, Heard::Failed(Failure::Absent), Instant::now());
+        core.handle_update(
+            Source::ClusterPolicies,
+            Update::Failed(Failure::Absent),
+            Instant::now(),
+        );
         let (memory, kept) = (memory::Memory::default(), Kept::default());
         let (state, writing) = (
             Mutex::new(State { core, memory, recalled: None, kept, unsupported: None }),

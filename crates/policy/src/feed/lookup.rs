@@ -17,7 +17,7 @@ use crate::feed::trimmed_objects::Trim;
 use crate::objects::PodRef;
 use futures_util::future::BoxFuture;
 use weft_host::lock;
-use weft_kube::watch::{Asked, Failure, Heard, failure};
+use weft_kube::watch::{Asked, Failure, Update, failure};
 
 /// Requests at one time; more wait for their turn.
 const AT_ONCE: usize = 32;
@@ -69,7 +69,7 @@ impl Lookup {
             let object = self.get(source, &path, collection, name).await?;
             let Item { key, version, body: Ok((read, text)) } = object else { return None };
             let object = Object { key, version, body: Some(known(read, text)) };
-            self.shared.hear([(source, Heard::Answer(object))]);
+            self.shared.handle_messages([(source, Update::Answer(object))]);
             Some(())
         };
         let known = *flight.get_or_init(|| async { get().await.is_some() }).await;

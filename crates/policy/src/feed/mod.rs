@@ -47,7 +47,7 @@ use crate::world::Change;
 use weft_host::lock;
 use weft_host::machine::spawn_in;
 use weft_kube::pace;
-use weft_kube::watch::{self, Asked, Collection, Heard, Versioned};
+use weft_kube::watch::{self, Asked, Collection, Update, Versioned};
 
 pub use keep::FILE;
 pub use memory::addresses_on;
@@ -108,7 +108,7 @@ impl Speaks for Known {
     }
 }
 
-type Message = (Source, Heard<Object<Known>>);
+type Message = (Source, Update<Object<Known>>);
 
 /// What feed and lookups share. One lock for deciding and handing over, so that
 /// the engine hears changes in the order in which they were decided.
@@ -142,13 +142,13 @@ impl Shared {
     }
 
     /// Takes messages in; sources to be followed from now on.
-    fn hear(&self, messages: impl IntoIterator<Item = Message>) -> Vec<Source> {
+    fn handle_messages(&self, messages: impl IntoIterator<Item = Message>) -> Vec<Source> {
         let mut state = self.state();
         let (mut ops, mut start) = (Vec::new(), Vec::new());
         let now = Instant::now();
         let before = state.core.synced();
         for (source, heard) in messages {
-            let step = state.core.hear(source, heard, now);
+            let step = state.core.handle_update(source, heard, now);
             ops.extend(step.ops);
             start.extend(step.start);
         }
@@ -297,7 +297,7 @@ impl Feed {
                 }
             }
             synced = self.shared.state().core.synced();
-            start = self.shared.hear(messages.drain(..));
+            start = self.shared.handle_messages(messages.drain(..));
             if memory.is_some() && self.shared.needs_memory(began.elapsed()) != Some(false) {
                 let taken = memory.take();
                 taken.into_iter().for_each(|recalled| self.shared.recall(recalled));
@@ -360,8 +360,8 @@ fn follow(
         ),
         Source::ClusterPolicies => spawn_in(
             watches,
-            watch::follow(api, collection, tell, move |heard: Heard<Item<_>>| {
-                if let Heard::Gone(item) = &heard {
+            watch::follow(api, collection, tell, move |heard: Update<Item<_>>| {
+                if let Update::Gone(item) = &heard {
                     readings.forget(&item.key);
                 }
                 (source, objects(source, heard, |policy, text| Some(readings.read(policy, text))))
@@ -407,9 +407,9 @@ impl<T> Versioned for Item<T> {
 /// What was heard of items, as of objects of the core.
 fn objects<T: DeserializeOwned + Trim>(
     source: Source,
-    heard: Heard<Item<T>>,
+    heard: Update<Item<T>>,
     known: impl Fn(T, Arc<str>) -> Option<Known>,
-) -> Heard<Object<Known>> {
+) -> Update<Object<Known>> {
     let object = |item: Item<T>| match item.body {
         Ok((read, text)) => {
             Some(Object { key: item.key, version: item.version, body: known(read, text) })
@@ -424,17 +424,17 @@ fn objects<T: DeserializeOwned + Trim>(
         }
     };
     match heard {
-        Heard::Begin(version) => Heard::Begin(version),
-        Heard::Items(items) => Heard::Items(items.into_iter().filter_map(object).collect()),
-        Heard::End(version) => Heard::End(version),
-        Heard::Put(item) => object(item).map_or(Heard::Alive(None), Heard::Put),
+        Update::Begin(version) => Update::Begin(version),
+        Update::Items(items) => Update::Items(items.into_iter().filter_map(object).collect()),
+        Update::End(version) => Update::End(version),
+        Update::Put(item) => object(item).map_or(Update::Alive(None), Update::Put),
         // Who is gone is told by the name alone.
-        Heard::Gone(item) => {
-            Heard::Gone(Object { key: item.key, version: item.version, body: None })
+        Update::Gone(item) => {
+            Update::Gone(Object { key: item.key, version: item.version, body: None })
         }
-        Heard::Answer(item) => object(item).map_or(Heard::Alive(None), Heard::Answer),
-        Heard::Alive(version) => Heard::Alive(version),
-        Heard::Failed(failure) => Heard::Failed(failure),
+        Update::Answer(item) => object(item).map_or(Update::Alive(None), Update::Answer),
+        Update::Alive(version) => Update::Alive(version),
+        Update::Failed(failure) => Update::Failed(failure),
     }
 }
 

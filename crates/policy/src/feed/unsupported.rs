@@ -49,7 +49,7 @@ pub(super) async fn run(api: Asked, shared: Arc<Shared>) {
     let mut failures = 0;
     sleep(pace::place(api.crowd(), rand::random())).await;
     loop {
-        let pause = match look(&api).await {
+        let pause = match discover(&api).await {
             Ok(found) => {
                 failures = 0;
                 let told = condition(&found);
@@ -70,7 +70,7 @@ pub(super) async fn run(api: Asked, shared: Arc<Shared>) {
     }
 }
 
-async fn look(api: &Asked) -> Result<Found, Failure> {
+async fn discover(api: &Asked) -> Result<Found, Failure> {
     let mut found = Found::default();
     for (at, (_, resource)) in PREDECESSORS.into_iter().enumerate() {
         let path = format!("/apis/policy.networking.k8s.io/v1alpha1/{resource}");

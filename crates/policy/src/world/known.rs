@@ -80,7 +80,7 @@ impl Known {
                 self.complete(&mut pod);
                 self.set_pod(&pod.key.clone(), Some(pod), touched);
             }
-            Change::PodAddressReport(word) => self.hear(word, touched),
+            Change::PodAddressReport(word) => self.take_report(word, touched),
             Change::PodGone(key) => self.set_pod(&key, None, touched),
             Change::AllPods(pods) => {
                 let new: BTreeSet<PodRef> = pods.iter().map(|pod| pod.key.clone()).collect();

@@ -39,7 +39,7 @@ impl NodeReportedAddresses {
 impl Known {
     /// Takes the word of a node. It counts only for pods that the API server has placed on that
     /// node: only from there their labels are known.
-    pub(super) fn hear(&mut self, word: PodAddressReport, touched: &mut Touched) {
+    pub(super) fn take_report(&mut self, word: PodAddressReport, touched: &mut Touched) {
         let PodAddressReport { address, node, holder } = word;
         let holder = holder.and_then(|(key, uid)| {
             let pod = self.pod(&key)?;

@@ -98,7 +98,7 @@ impl SimMesh {
     /// As `State::judge_copied`.
     pub(super) fn judge_copied(&self) {
         // Who was told nothing need not know who vouches for it.
-        let refused = !lock(&self.gossip.told).said().is_empty();
+        let refused = !lock(&self.gossip.told).refusers().is_empty();
         let verdict = refused.then(|| self.vouching()).and_then(|vouching| {
             lock(&self.gossip.told).verdict(self.me, &vouching, now(), self.member.quarantine)
         });
@@ -146,6 +146,6 @@ impl Standing for SimMesh {
 
     fn peers_with_verdict(&self) -> BTreeSet<NodeId> {
         let vouching = self.vouching().into_iter().map(|(node, _)| node);
-        vouching.chain(lock(&self.gossip.told).said()).collect()
+        vouching.chain(lock(&self.gossip.told).refusers()).collect()
     }
 }

@@ -5,14 +5,14 @@ use super::*;
 impl SimMesh {
     /// As `sync::leaves`.
     pub(super) fn leaves(&self, from: NodeId, asked: &SyncSummary) -> SyncLeaves {
-        self.ledger.on_head.tell(from, asked.ledger);
+        self.ledger.on_head.notify(from, asked.ledger);
         let head = *lock(&self.ledger.head);
         lock(&self.gossip.records).leaves(asked, head)
     }
 
     /// As `sync::part`.
     pub(super) fn part(&self, from: NodeId, part: SyncPart) -> Result<SyncPartReply, Failure> {
-        self.ledger.on_head.tell(from, part.ledger);
+        self.ledger.on_head.notify(from, part.ledger);
         let (alive, head) = (part.alive, *lock(&self.ledger.head));
         let (reply, standings) = lock(&self.gossip.records).compare_part(part, head)?;
         self.told_standings(from, alive, standings);
@@ -33,7 +33,7 @@ impl SimMesh {
         let Ok(frame) = Frame::new(&summary) else { return };
         let Some(reply) = self.request(node, frame, PATIENCE).await else { return };
         let Ok(leaves) = reply.decode::<SyncLeaves>() else { return };
-        self.ledger.on_head.tell(node, leaves.ledger);
+        self.ledger.on_head.notify(node, leaves.ledger);
         if leaves.leaves.is_empty() {
             return;
         }
@@ -44,7 +44,7 @@ impl SimMesh {
         let SyncPartReply { records, wanted, standings, alive, ledger } = reply;
         let doubts = records.iter().any(|record| record.node == self.me);
         self.take_records(node, records);
-        self.ledger.on_head.tell(node, ledger);
+        self.ledger.on_head.notify(node, ledger);
         let owed = lock(&self.gossip.records).owed(&wanted, doubts);
         rumors(&owed).into_iter().for_each(|rumor| self.send(node, rumor));
         let standings = lock(&self.gossip.records).of_known(standings, &[]);

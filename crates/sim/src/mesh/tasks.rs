@@ -47,7 +47,7 @@ pub(super) async fn membership(mesh: Arc<SimMesh>, mut inputs: mpsc::Receiver<In
             let state_of_things = (lock(&mesh.gossip.records).generation(), swim.fingerprint());
             let mut unheard = Vec::new();
             if complete != Some(state_of_things) {
-                let heard = swim.heard();
+                let heard = swim.known_members();
                 let records = lock(&mesh.gossip.records);
                 let known = records.iter().filter(|r| !heard.contains(&r.node));
                 unheard = known.map(|r| (r.node, r.incarnation)).collect();

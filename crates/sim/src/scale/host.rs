@@ -129,7 +129,7 @@ impl Host {
 
     /// Members that are alive here and can be sent packets: this node routes to them.
     pub(super) fn routed(&self) -> impl Iterator<Item = NodeId> {
-        self.records.nodes().filter(move |node| self.swim.heard().living(*node).is_some())
+        self.records.nodes().filter(move |node| self.swim.known_members().living(*node).is_some())
     }
 
     /// How many.
@@ -139,7 +139,7 @@ impl Host {
 
     /// What it takes this node for.
     pub(super) fn takes_for_alive(&self, node: NodeId) -> bool {
-        self.records.get(node).is_some() && self.swim.heard().living(node).is_some()
+        self.records.get(node).is_some() && self.swim.known_members().living(node).is_some()
     }
 
     pub(super) fn summary(&mut self) -> Msg {

@@ -234,7 +234,7 @@ impl World {
                 let things = Some((node.records.generation(), node.swim.fingerprint()));
                 let mut unheard = Vec::new();
                 if node.exchange.complete != things {
-                    let heard = node.swim.heard();
+                    let heard = node.swim.known_members();
                     let known = node.records.iter().filter(|r| !heard.contains(&r.node));
                     unheard = known.map(|r| (r.node, r.incarnation)).collect();
                     node.exchange.complete = things.filter(|_| unheard.is_empty());

@@ -165,25 +165,25 @@ async fn hundreds_of_nodes_know_all_soon() {
         let is_member = move |node| node == me || members.contains(&node);
         let exchange = cluster.start(identity, is_member);
         // Who has no key does not ask.
-        lock(&exchange.book).set_own(statement::say(identity, 1, 1, Some([1; 32]), PORT));
+        lock(&exchange.book).set_own(statement::sign(identity, 1, 1, Some([1; 32]), PORT));
         exchanges.push(exchange);
     }
     let (speaking, hearing) = exchanges.split_at(speakers.len());
     let all_know = |key: Option<([u8; 32], u16)>| {
         hearing.iter().all(|here| speakers.iter().all(|node| here.key_of(*node) == key))
     };
-    speaking.iter().for_each(|speaker| speaker.say(Some([2; 32]), PORT));
+    speaking.iter().for_each(|speaker| speaker.announce(Some([2; 32]), PORT));
     until(Duration::from_secs(30), || all_know(Some(([2; 32], PORT)))).await;
 
     // They change their minds, and of that two messages of five are lost.
     cluster.lost.store(40, Ordering::Relaxed);
-    speaking.iter().for_each(|speaker| speaker.say(None, PORT));
+    speaking.iter().for_each(|speaker| speaker.announce(None, PORT));
     until(Duration::from_secs(3600), || all_know(None)).await;
 
     // A new life, of which at first only the record tells.
     cluster.lost.store(100, Ordering::Relaxed);
     cluster.begin(speakers[0], 2);
-    speaking[0].say(Some([3; 32]), PORT);
+    speaking[0].announce(Some([3; 32]), PORT);
     sleep(Duration::from_secs(1)).await;
     cluster.lost.store(0, Ordering::Relaxed);
     let key = Some(([3; 32], PORT));
@@ -196,20 +196,20 @@ async fn where_nobody_encrypts_nothing_is_sent() {
     let (cluster, identities) = Cluster::new(3, 0);
     let [one, two] = [0, 1].map(|at| cluster.start(&identities[at], |_| true));
     let [a, b, third] = [0, 1, 2].map(|at: usize| identities[at].node());
-    one.say(None, PORT);
-    two.say(None, PORT);
+    one.announce(None, PORT);
+    two.announce(None, PORT);
     sleep(Duration::from_secs(600)).await;
     assert!(lock(&cluster.sent).is_empty());
 
     let news = one.watch();
-    two.say(Some([2; 32]), PORT);
+    two.announce(Some([2; 32]), PORT);
     until(Duration::from_secs(1), || one.key_of(b) == Some(([2; 32], PORT))).await;
     assert!(news.has_changed().unwrap());
     until(Duration::from_secs(10), || lock(&two.book).of(a).is_some()).await;
     assert_eq!(two.key_of(a), None, "it says that it has none");
     // The third was asked in vain. Once it is there, it is heard.
     assert!(lock(&cluster.sent)[&third] > 0);
-    cluster.start(&identities[2], |_| true).say(Some([3; 32]), PORT);
+    cluster.start(&identities[2], |_| true).announce(Some([3; 32]), PORT);
     until(Duration::from_secs(1), || two.key_of(third).is_some()).await;
 }
 
@@ -218,7 +218,7 @@ async fn what_is_said_before_anybody_is_connected_is_told_later() {
     let (cluster, identities) = Cluster::new(2, 0);
     let [one, two] = [0, 1].map(|at| cluster.start(&identities[at], |_| true));
     cluster.apart.store(true, Ordering::Relaxed);
-    one.say(Some([1; 32]), PORT);
+    one.announce(Some([1; 32]), PORT);
     sleep(Duration::from_secs(10)).await;
     cluster.apart.store(false, Ordering::Relaxed);
     // The other has no key of its own, so it does not ask.
@@ -237,9 +237,9 @@ async fn a_member_that_lies_is_not_believed() {
     let here = cluster.start(&identities[0], |_| true);
     let [member, liar] = [1, 2].map(|at| identities[at].node());
     let stranger = Identity::generate().unwrap();
-    let said = statement::say(&identities[1], 1, 1, Some([1; 32]), PORT);
-    let of_stranger = statement::say(&stranger, 1, 1, Some([2; 32]), PORT);
-    let of_this = statement::say(&identities[0], 9, 9, None, PORT);
+    let said = statement::sign(&identities[1], 1, 1, Some([1; 32]), PORT);
+    let of_stranger = statement::sign(&stranger, 1, 1, Some([2; 32]), PORT);
+    let of_this = statement::sign(&identities[0], 9, 9, None, PORT);
     let forged = TunnelKey { key: None, ..said.clone() };
     // What comes after a forged one is not even looked at.
     let lies = vec![of_stranger.clone(), of_this, forged, said.clone()];
@@ -277,7 +277,7 @@ async fn the_keys_of_many_wear_out_no_disk() {
     let net = Arc::new(Net { me: me.node(), cluster });
     let exchange = Exchange::new(net, me, 1, &dir);
     for _ in 0..1000 {
-        let said = statement::say(&Identity::generate().unwrap(), 1, 1, Some([200; 32]), PORT);
+        let said = statement::sign(&Identity::generate().unwrap(), 1, 1, Some([200; 32]), PORT);
         assert!(lock(&exchange.book).offer(said, |_| true));
     }
     let here = Arc::clone(&exchange);

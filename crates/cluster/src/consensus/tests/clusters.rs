@@ -255,11 +255,11 @@ async fn a_seat_belongs_to_the_first_node_heard_in_it() {
     let seat = weft_proto::id::RaftId([9; 16]);
     {
         let seats = Seats::load(Db::open(&dir, me).unwrap()).await.unwrap();
-        seats.heard(seat, first).await.unwrap();
+        seats.check_binding(seat, first).await.unwrap();
     }
     let seats = Seats::load(Db::open(&dir, me).unwrap()).await.unwrap();
-    seats.heard(seat, first).await.unwrap();
-    assert!(matches!(seats.heard(seat, second).await, Err(SeatError::Taken { .. })));
+    seats.check_binding(seat, first).await.unwrap();
+    assert!(matches!(seats.check_binding(seat, second).await, Err(SeatError::Taken { .. })));
     // Of the seats in which nobody was heard, the nodes themselves say where they sit.
     let (unheard, founding) = (weft_proto::id::RaftId([8; 16]), Seat::default());
     let resolved = |sits: Option<weft_proto::id::RaftId>| {
@@ -272,5 +272,5 @@ async fn a_seat_belongs_to_the_first_node_heard_in_it() {
     assert_eq!(resolved(None), Some(second), "it has fallen behind, and has a vote");
     assert_eq!(resolved(Some(seat)), None, "it sits elsewhere");
     // A seat that is the node's own id needs no binding.
-    seats.heard(super::super::types::seat_of_node(second), second).await.unwrap();
+    seats.check_binding(super::super::types::seat_of_node(second), second).await.unwrap();
 }

@@ -37,7 +37,7 @@ pub(crate) struct Outcome {
 }
 
 /// Sees to it that packets for pods go by weft's routes.
-pub(crate) fn look(kernel: &mut Requests, desired: &Desired, observed: &Observed) -> Outcome {
+pub(crate) fn reconcile(kernel: &mut Requests, desired: &Desired, observed: &Observed) -> Outcome {
     let mut out = Outcome::default();
     for family in Family::ALL {
         let of_family = |range: &&IpNet| Family::of_net(range) == family;

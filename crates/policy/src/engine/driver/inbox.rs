@@ -49,7 +49,7 @@ impl Driver {
             if let Err(error) = self.take(changes, local, synced, gone) {
                 self.failed(error);
             }
-            self.tell_applied();
+            self.publish_applied();
         }
         for command in commands {
             match command {
@@ -86,7 +86,7 @@ impl Driver {
         }
     }
 
-    pub(crate) fn tell_applied(&self) {
+    pub(crate) fn publish_applied(&self) {
         let mut unknown = BTreeMap::<Text, PodRef>::new();
         let state = self.knowledge.world.state();
         let judged = self.knowledge.remembered || matches!(self.rules.stage, Stage::Following(_));
