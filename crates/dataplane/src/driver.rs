@@ -444,6 +444,9 @@ impl Driver {
             let stay = self.seen.ports_until.is_some_and(|until| now < until);
             self.seen.port_chains = stay || intent.settling && earlier();
             let own = own_addresses(&self.seen.observed, &intent.own);
+            if intent.ranges.iter().any(|range| range.addr().is_ipv6()) {
+                self.fast.add_ipv6();
+            }
             self.goal.ruleset = ruleset(Wanted {
                 ranges: &intent.ranges,
                 host_ports: self.seen.port_chains,

@@ -190,6 +190,58 @@ fn only_what_nobody_translates_takes_the_short_way() -> Result {
     Ok(())
 }
 
+/// Counts the packets of IPv4, and of IPv6, that a node forwards the ordinary way.
+fn count_forwarded(node: &Node) -> Result {
+    let rules = "table ip proxy { counter seen { }; chain f { type filter hook forward priority -5; counter name seen; }; }";
+    node.exec(&["nft", &format!("{rules}; {}", rules.replace(" ip ", " ip6 "))]).map(drop)
+}
+
+fn forwarded(node: &Node, like: IpAddr) -> Result<u64> {
+    let family = if like.is_ipv6() { "ip6" } else { "ip" };
+    let listed: serde_json::Value = serde_json::from_str(
+        &node.exec(&["nft", "-j", "list", "counter", family, "proxy", "seen"])?,
+    )?;
+    listed["nftables"][1]["counter"]["packets"].as_u64().context("no counter")
+}
+
+#[test]
+fn both_families_take_the_short_way_over_either() -> Result {
+    for underlay in ["192.0.2.0/24", "fd00:5e::/64"] {
+        let builder =
+            Cluster::builder().nodes(2).underlay(underlay).range("fd00:10::/48,10.32.0.0/12");
+        let cluster = builder.env("FAST_PATH", "auto").start()?;
+        let pods = cluster.add_pods_on(&[1, 1, 2])?;
+        cluster.assert_reachable(&pods)?;
+        cluster.nodes().iter().try_for_each(count_forwarded)?;
+        for server in &pods[1..] {
+            for address in server.result.addresses().iter().map(ipnet::IpNet::addr) {
+                let sum = || {
+                    cluster.nodes().iter().map(|node| forwarded(node, address)).sum::<Result<u64>>()
+                };
+                let stream = Steady::start_in(
+                    &pods[0].netns(),
+                    &server.netns(),
+                    SocketAddr::new(address, 0),
+                )?;
+                wait_until(
+                    &format!("packets to {address} over {underlay} to skip the stack"),
+                    PATIENCE,
+                    || {
+                        let (echoed, packets) = (stream.echoed(), sum()?);
+                        wait_until("more", PATIENCE, || Ok(stream.echoed() > echoed + 100))?;
+                        Ok(sum()? < packets + 20)
+                    },
+                )?;
+            }
+            // Of full size, and many in one.
+            bulk(&pods[0], server, 16 << 20)?;
+            bulk(server, &pods[0], 16 << 20)?;
+        }
+        ensure!(is_on(cluster.node(1))?, "{}", cluster.node(1).status()?.dataplane.fast_path);
+    }
+    Ok(())
+}
+
 /// Tracking cannot tell whether a RST has the right sequence number. Linux 6.18 forgets such a
 /// connection after ten seconds, 7.3 after five minutes, as one with unacknowledged data.
 fn is_reset_and_expires(entry: &str) -> bool {

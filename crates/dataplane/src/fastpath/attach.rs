@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use nix::libc::{RTM_DELTFILTER, RTM_GETQDISC, RTM_GETTFILTER, RTM_NEWQDISC, RTM_NEWTFILTER};
 use weft_host::collections::CollectTree;
+use weft_proto::Family;
 use weft_proto::names::{VXLAN, is_host_ifname};
 
-use super::program::{ETH_P_IP, Side};
+use super::program::{Side, ethertype};
 use crate::model::{Kind, Link};
 use weft_netlink::codec::{F_ACK, F_CREATE, Writer, attr, text, u32_at};
 use weft_netlink::socket::{Refused, Requests};
@@ -17,12 +18,22 @@ const BESIDE: u32 = 0xffff_fff1;
 const INCOMING: u32 = 0xffff_fff2;
 const OUTGOING: u32 = 0xffff_fff3;
 const HANDLE: u32 = 0xffff_0000;
-/// Ours among the filters of a device; others' usual ones come before it.
+/// Ours among the filters of a device; others' usual ones come before it. That for IPv6 has the next.
 const PRIORITY: u32 = 6784;
+/// Our places at a device.
+const SLOTS: [(Family, u32); 4] = [
+    (Family::V4, INCOMING),
+    (Family::V4, OUTGOING),
+    (Family::V6, INCOMING),
+    (Family::V6, OUTGOING),
+];
 /// What has room for programs, and nothing else.
 const PLACE: &str = "clsact";
 /// Devices that are asked at once for their programs: the answers must fit the receive buffer.
-const BATCH: usize = 64;
+const BATCH: usize = 32;
+
+/// Something for what comes in and for what leaves: of IPv4, then of IPv6.
+pub(crate) type Slots<T> = [Option<T>; 4];
 
 /// What hangs on a device.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -31,8 +42,8 @@ pub(crate) struct Queues {
     pub shaped: bool,
     /// Kind of what stands beside the queue, if there is something.
     pub beside: Option<String>,
-    /// Programs in our places, by number: for what comes in, and for what leaves.
-    pub programs: [Option<u32>; 2],
+    /// Programs in our places, by number.
+    pub programs: Slots<u32>,
 }
 
 impl Queues {
@@ -85,14 +96,14 @@ pub(crate) fn changes(
     places: &BTreeMap<u32, Side>,
     devices: &Devices,
     had: &BTreeSet<u32>,
-    wanted: impl Fn(Side) -> [u32; 2],
+    wanted: impl Fn(Side) -> Slots<u32>,
 ) -> BTreeMap<u32, Change> {
     let mut out = BTreeMap::new();
     for (index, side) in places {
         let queues = devices.get(index);
         if queues.is_some_and(Queues::has_place) {
             let there = queues.map(|queues| queues.programs);
-            if there != Some(wanted(*side).map(Some)) {
+            if there != Some(wanted(*side)) {
                 out.insert(*index, Change::Attach(*side));
             }
         } else if *side == Side::Tunnel || had.contains(index) {
@@ -100,7 +111,7 @@ pub(crate) fn changes(
         }
     }
     for (index, queues) in devices {
-        if !places.contains_key(index) && queues.programs != [None; 2] {
+        if !places.contains_key(index) && queues.programs != [None; 4] {
             out.insert(*index, Change::Detach);
         }
     }
@@ -125,9 +136,9 @@ pub(crate) fn devices(
     for some in with.chunks(BATCH) {
         let mut batch = Writer::default();
         for device in some {
-            for parent in [INCOMING, OUTGOING] {
+            for slot in SLOTS {
                 let seq = route.next_seq();
-                batch.message(RTM_GETTFILTER, 0, seq, |w| filter(w, *device, parent));
+                batch.message(RTM_GETTFILTER, 0, seq, |w| filter(w, *device, slot));
             }
         }
         // What is refused is not there.
@@ -154,7 +165,8 @@ fn read_program(payload: &[u8], out: &mut Devices) -> Option<()> {
     const ID: u16 = 11;
     let queues = out.get_mut(&u32_at(payload, 4)?)?;
     let id = attr(payload.get(20..)?, OPTIONS).and_then(|bpf| u32_at(attr(bpf, ID)?, 0));
-    let at = usize::from(u32_at(payload, 12)? == OUTGOING);
+    let found = (u32_at(payload, 16)?, u32_at(payload, 12)?);
+    let at = SLOTS.iter().position(|(family, parent)| (info(*family), *parent) == found)?;
     // One without a number is not one of ours either.
     queues.programs[at] = Some(id.unwrap_or(0));
     Some(())
@@ -166,9 +178,13 @@ fn header(w: &mut Writer, device: u32, handle: u32, parent: u32, info: u32) {
     [device, handle, parent, info].iter().for_each(|field| w.raw(&field.to_ne_bytes()));
 }
 
-fn filter(w: &mut Writer, device: u32, parent: u32) {
-    let info = PRIORITY << 16 | u32::from(ETH_P_IP.to_be());
-    header(w, device, 1, parent, info);
+/// Priority and protocol of a filter.
+fn info(family: Family) -> u32 {
+    (PRIORITY + u32::from(family.is_ipv6())) << 16 | u32::from(ethertype(family).to_be())
+}
+
+fn filter(w: &mut Writer, device: u32, (family, parent): (Family, u32)) {
+    header(w, device, 1, parent, info(family));
     w.attr_str(1, "bpf");
 }
 
@@ -184,16 +200,22 @@ pub(crate) fn make_place(route: &mut Requests, device: u32) -> Result<(), Refuse
 }
 
 /// Puts programs on a device, or new ones in the place of those of an earlier life,
-/// without a packet that finds none.
+/// without a packet that finds none. Those for which there is no new one are taken away.
 pub(crate) fn attach(
     route: &mut Requests,
     device: u32,
-    [take, learn]: [i32; 2],
+    programs: Slots<i32>,
 ) -> Result<(), Refused> {
-    let mut batch = Writer::default();
-    for (parent, program) in [(OUTGOING, learn), (INCOMING, take)] {
-        batch.message(RTM_NEWTFILTER, F_CREATE | F_ACK, route.next_seq(), |w| {
-            filter(w, device, parent);
+    let (mut batch, mut removals) = (Writer::default(), Vec::new());
+    for (slot, program) in SLOTS.into_iter().zip(programs).rev() {
+        let seq = route.next_seq();
+        let Some(program) = program else {
+            removals.push(seq);
+            batch.message(RTM_DELTFILTER, F_ACK, seq, |w| filter(w, device, slot));
+            continue;
+        };
+        batch.message(RTM_NEWTFILTER, F_CREATE | F_ACK, seq, |w| {
+            filter(w, device, slot);
             w.nest(2, |w| {
                 w.attr_u32(6, program.cast_unsigned());
                 w.attr_str(7, "weft");
@@ -201,16 +223,12 @@ pub(crate) fn attach(
             });
         });
     }
-    route.send(&batch)?.into_iter().next().map_or(Ok(()), Err)
+    let gone = [nix::libc::ENOENT, nix::libc::ENODEV, nix::libc::EINVAL];
+    let was_gone = |why: &Refused| removals.contains(&why.seq) && gone.contains(&why.errno);
+    route.send(&batch)?.into_iter().find(|why| !was_gone(why)).map_or(Ok(()), Err)
 }
 
 /// Takes them away, if they are there.
 pub(crate) fn detach(route: &mut Requests, device: u32) -> Result<(), Refused> {
-    let mut batch = Writer::default();
-    for parent in [INCOMING, OUTGOING] {
-        batch.message(RTM_DELTFILTER, F_ACK, route.next_seq(), |w| filter(w, device, parent));
-    }
-    let gone = [nix::libc::ENOENT, nix::libc::ENODEV, nix::libc::EINVAL];
-    let refused = route.send(&batch)?;
-    refused.into_iter().find(|why| !gone.contains(&why.errno)).map_or(Ok(()), Err)
+    attach(route, device, [None; 4])
 }

@@ -22,10 +22,11 @@ use std::os::fd::AsRawFd;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use weft_proto::Family;
 use weft_proto::names::VXLAN;
 
-use self::attach::Change;
 pub(crate) use self::attach::make_place;
+use self::attach::{Change, Slots};
 use self::kernel::Program;
 use self::program::{Maps, Side};
 use super::model::Link;
@@ -33,7 +34,7 @@ use weft_host::lock;
 use weft_host::rate_limit::LogDedup;
 use weft_netlink::socket::{Refused, Requests};
 
-/// Flows that are known at once, one for each direction; 4 MB of the kernel's memory. Most that end
+/// Flows that are known at once, one for each direction; 4 to 6 MB of the kernel's memory for each family. Most that end
 /// leave a note behind, so the table is full as a rule. Then the kernel drops, many at a time, what
 /// was not used for longest: that is mostly these.
 const FLOWS: u32 = 32_768;
@@ -124,37 +125,58 @@ impl Drop for Pause<'_> {
     }
 }
 
-struct Programs {
+/// Those of one family, with a table of their own.
+struct FamilyPrograms {
     take: Program,
     learn: [Program; 2],
 }
 
+impl FamilyPrograms {
+    fn load(family: Family, numbers: &kernel::Numbers) -> io::Result<Self> {
+        let table = kernel::table(program::key_size(family), program::VALUE, FLOWS)?;
+        let maps = Maps { flows: table.as_raw_fd(), state: numbers.as_raw_fd() };
+        let learn =
+            |side| kernel::load(&program::learn(maps, side, family, mark(family)), "weft_learn");
+        Ok(Self {
+            take: kernel::load(&program::take(maps, family), "weft_take")?,
+            learn: [learn(Side::Pod)?, learn(Side::Tunnel)?],
+        })
+    }
+}
+
+/// For IPv4, and for IPv6 where pods have it.
+struct Programs(FamilyPrograms, Option<FamilyPrograms>);
+
 impl Programs {
     fn load(flows: &Flows) -> io::Result<Self> {
-        let table = kernel::table(program::KEY, program::VALUE, FLOWS)?;
         let numbers = kernel::Numbers::new()?;
-        let maps = Maps { flows: table.as_raw_fd(), state: numbers.as_raw_fd() };
-        let learn = |side| kernel::load(&program::learn(maps, side, MARK), "weft_learn");
-        let programs = Self {
-            take: kernel::load(&program::take(maps), "weft_take")?,
-            learn: [learn(Side::Pod)?, learn(Side::Tunnel)?],
-        };
+        let programs = Self(FamilyPrograms::load(Family::V4, &numbers)?, None);
         let mut state = lock(&flows.state);
         state.numbers = Some(numbers);
         state.write();
         Ok(programs)
     }
 
-    /// For what comes in, and for what leaves.
-    fn of(&self, side: Side) -> [&Program; 2] {
-        let [pod, tunnel] = &self.learn;
-        [&self.take, if side == Side::Pod { pod } else { tunnel }]
+    fn of(&self, side: Side) -> Slots<&Program> {
+        let (four, six, at) = (&self.0, self.1.as_ref(), usize::from(side == Side::Tunnel));
+        [
+            Some(&four.take),
+            Some(&four.learn[at]),
+            six.map(|it| &it.take),
+            six.map(|it| &it.learn[at]),
+        ]
     }
 }
 
-/// The mark of packets whose flow may be noted, from the rule to the program. No bit of
-/// it is one of kube-proxy's.
-pub(crate) const MARK: u32 = 6784;
+/// The mark of packets whose flow may be noted, from the rule to the program. No bit of it is one of
+/// kube-proxy's. An agent from before the programs for IPv6 leaves them where they are, and would void
+/// none of their notes: it sets only the other mark.
+pub(crate) const fn mark(family: Family) -> u32 {
+    match family {
+        Family::V4 => 6784,
+        Family::V6 => 6786,
+    }
+}
 
 /// The programs, and the devices they are on.
 pub(crate) struct FastPath {
@@ -191,6 +213,18 @@ impl FastPath {
 
     pub(crate) fn is_on(&self) -> bool {
         self.programs.is_ok()
+    }
+
+    /// Pods have IPv6: loads the programs for it, once.
+    pub(crate) fn add_ipv6(&mut self) {
+        let Ok(Programs(_, six @ None)) = &mut self.programs else { return };
+        let state = lock(&self.flows.state);
+        match state.numbers.as_ref().map(|numbers| FamilyPrograms::load(Family::V6, numbers)) {
+            Some(Err(error)) if self.said.is_news("IPv6", &why(&error), Instant::now()) => {
+                tracing::warn!(%error, "fast path: packets of IPv6 take the ordinary way");
+            }
+            loaded => *six = loaded.and_then(Result::ok),
+        }
     }
 
     /// Something changed that packets go by.
@@ -230,18 +264,18 @@ impl FastPath {
         let devices = attach::devices(route, links)?;
         let (places, changes) = if let Ok(programs) = &self.programs {
             let places = attach::places(links, &devices);
-            let wanted = |side| programs.of(side).map(|program| program.id);
+            let wanted = |side| programs.of(side).map(|program| Some(program?.id));
             let changes = attach::changes(&places, &devices, &self.had, wanted);
             (places, changes)
         } else {
             let none = BTreeMap::new();
-            let changes = attach::changes(&none, &devices, &self.had, |_| [0; 2]);
+            let changes = attach::changes(&none, &devices, &self.had, |_| [None; 4]);
             (none, changes)
         };
         self.had.retain(|index| places.contains_key(index));
         let with = places
             .keys()
-            .filter(|index| devices.get(index).is_some_and(|queues| queues.programs != [None; 2]));
+            .filter(|index| devices.get(index).is_some_and(|queues| queues.programs != [None; 4]));
         self.had.extend(with);
         let mut result = Ok(());
         for (index, change) in changes {
@@ -269,7 +303,11 @@ impl FastPath {
         if matches!(change, Change::MakePlace(_)) {
             make_place(route, index)?;
         }
-        attach::attach(route, index, programs.of(side).map(|program| program.fd.as_raw_fd()))?;
+        attach::attach(
+            route,
+            index,
+            programs.of(side).map(|program| Some(program?.fd.as_raw_fd())),
+        )?;
         self.had.insert(index);
         Ok(())
     }
@@ -293,15 +331,8 @@ impl FastPath {
 /// By what the programs have found: whether the kernel has `told` them where some tunnel leads, and
 /// the last error instead of that.
 fn limits(told: bool, error: i64) -> Option<&'static str> {
-    let ipv6 = error == -i64::from(nix::libc::EPROTO);
-    match (told, ipv6) {
-        _ if error == 0 => None,
-        (true, true) => Some("but not to nodes that are reached by IPv6"),
-        // A packet that was on its way while its route changed.
-        (true, false) => None,
-        (false, true) => Some("within this node only: nodes reach each other by IPv6"),
-        (false, false) => Some("within this node only: between nodes it needs Linux 5.19"),
-    }
+    // An error after that is of a packet that was on its way while its route changed.
+    (!told && error != 0).then_some("within this node only: between nodes it needs Linux 5.19")
 }
 
 /// Why bpf(2) is forbidden, by `/proc/PID/status`.

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use weft_proto::attachment::{Alias, AttachmentKey};
 use weft_proto::names::{POD_GROUP, VXLAN, host_ifname};
 
-use super::attach::{Change, Devices, Queues, changes, places};
+use super::attach::{Change, Devices, Queues, Slots, changes, places};
 use super::program::Side;
 use super::{FastPath, forbidden, limits};
 use crate::model::{Kind, Link};
@@ -30,27 +30,27 @@ fn host_end(index: u32, wired: bool) -> Link {
 
 fn queues() -> impl Strategy<Value = Queues> {
     let beside = prop::sample::select(vec![None, Some("clsact"), Some("ingress")]);
-    let programs = prop::array::uniform2(prop::option::of(1_u32..4));
+    let programs = prop::array::uniform4(prop::option::of(1_u32..4));
     (any::<bool>(), beside, programs).prop_map(|(shaped, beside, programs)| {
-        let programs = if beside == Some("clsact") { programs } else { [None; 2] };
+        let programs = if beside == Some("clsact") { programs } else { [None; 4] };
         Queues { shaped, beside: beside.map(str::to_owned), programs }
     })
 }
 
 /// Programs by number: one for what comes in, and one per side for what leaves.
-fn wanted(side: Side) -> [u32; 2] {
-    [1, if side == Side::Pod { 2 } else { 3 }]
+fn wanted(side: Side) -> Slots<u32> {
+    [Some(1), Some(if side == Side::Pod { 2 } else { 3 }), None, None]
 }
 
 /// What the kernel has after such a change.
 fn apply(devices: &mut Devices, index: u32, change: Change) {
     let queues = devices.entry(index).or_default();
     queues.programs = match change {
-        Change::Detach => [None; 2],
-        Change::Attach(side) => wanted(side).map(Some),
+        Change::Detach => [None; 4],
+        Change::Attach(side) => wanted(side),
         Change::MakePlace(side) => {
             queues.beside = Some("clsact".to_owned());
-            wanted(side).map(Some)
+            wanted(side)
         }
     };
 }
@@ -78,7 +78,7 @@ proptest! {
         }
         for (index, queues) in &after {
             let there = places.get(index).filter(|_| queues.beside.is_some());
-            let expected = there.map_or([None; 2], |side| wanted(*side).map(Some));
+            let expected = there.map_or([None; 4], |side| wanted(*side));
             prop_assert_eq!(queues.programs, expected, "{}", index);
         }
         prop_assert!(changes(&places, &after, &had, wanted).is_empty());
@@ -155,9 +155,7 @@ fn what_forbids_programs_is_named() {
 
 #[test]
 fn where_tunnels_are_not_known_the_short_way_ends_at_the_node() {
-    let [invalid, protocol] = [nix::libc::EINVAL, nix::libc::EPROTO].map(|errno| -i64::from(errno));
+    let invalid = -i64::from(nix::libc::EINVAL);
     assert_eq!([limits(false, 0), limits(true, 0), limits(true, invalid)], [None; 3]);
     assert!(limits(false, invalid).is_some_and(|why| why.contains("needs Linux 5.19")));
-    assert!(limits(false, protocol).is_some_and(|why| why.starts_with("within this node only")));
-    assert!(limits(true, protocol).is_some_and(|why| why.contains("not to nodes")));
 }

@@ -10,7 +10,7 @@ use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN, WIREGUARD};
 
 use crate::DataplaneConfig;
 use crate::desired::condition;
-use crate::fastpath::MARK;
+use crate::fastpath;
 use crate::firewall::{anti_spoofing, egress, relay, traffic};
 use crate::intent::{Intent, PodIntent};
 use weft_netlink::UDP;
@@ -315,7 +315,12 @@ fn filters(wanted: Wanted<'_>, add: &mut Add<'_>) {
     egress::astray(wanted.ranges, add);
     if wanted.config.fast_path {
         // Before the next rule, which ends the chain for answers to a SYN.
-        add("forward", Rule::default().plain_connection().mark(MARK));
+        let has =
+            |family: &Family| wanted.ranges.iter().any(|range| Family::of_net(range) == *family);
+        for family in Family::ALL.into_iter().filter(has) {
+            let plain = Rule::default().version(family).plain_connection();
+            add("forward", plain.mark(fastpath::mark(family)));
+        }
     }
     // Whether it is one of TCP matters only to what passes a tunnel.
     add("forward", Rule::default().syn().verdict(GOTO, Some("clamp")));

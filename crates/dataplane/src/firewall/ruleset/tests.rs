@@ -83,9 +83,22 @@ fn most_rules_cost_the_packets_of_others_little() {
             let of_chain = all.iter().filter(|rule| rule.chain == chain);
             of_chain.filter(|rule| !costs_little(rule)).count()
         };
-        // Only for the mark of a detour, the way through two tunnels, and the state of the connection.
-        assert_eq!(["guard", "local", "arriving", "forward"].map(costly), [1, 0, 0, 2]);
+        // Only for the mark of a detour, and for the way through two tunnels.
+        assert_eq!(["guard", "local", "arriving", "forward"].map(costly), [1, 0, 0, 1]);
     }
+}
+
+/// People save all rules of a host into one file, and load that at the next boot.
+#[test]
+fn nft_reads_what_it_lists() {
+    let ns = Ns::new("listed");
+    ns.run(|| {
+        let mut socket = Requests::open(NETLINK_NETFILTER).unwrap();
+        let rules = rules(true, EncryptionMode::Require);
+        transaction::replace(&mut socket, &rules, &Elements::new()).unwrap();
+    });
+    let listed = ns.sh("rules=$(nft list ruleset); nft flush ruleset; echo \"$rules\" | nft -f - && nft list ruleset");
+    assert!(listed.contains("add @sent4") && listed.contains("chain relayed"), "{listed}");
 }
 
 #[test]
