@@ -11,6 +11,7 @@
 #   make bench-attach             ADD and DEL against the kernel and the reference plugins
 #   make bench-datapath           packets between pods, against other ways to wire two nodes
 #   make bench-check [RENEW=1]    has anything become slower than the baseline?
+#   make bench-ui                 what the page and the list of flows cost
 #   make bench-policy             what 10,000 policies over 10,000 pods cost
 #   make bench-scale [ARGS="mesh --nodes 10,100"]   up to 5,000 nodes; docs/scale/
 #   make bench-scale ARGS=plots   draws the curves anew, of what was measured
@@ -27,7 +28,9 @@
 #                                 chart, packages; in target/release-VERSION
 #   make version NEW=0.2.0        another version, wherever it is named
 #   make fmt                      formats the code
-#   make scripts                  shellcheck, and zizmor for the workflows of GitHub
+#   make scripts                  shellcheck, zizmor for the workflows of GitHub; format, lints and
+#                                 types of the page
+#   make pictures                 those of docs/ui.md, in a browser against a lab
 #   make upgrade-fixture FROM=v0.1.0   keeps that version's files for later tests: at every release
 #   make clean-lab                removes labs that were kept, or that a crash left
 #   make verify                   format, lint, licences; changes nothing
@@ -57,6 +60,7 @@ export CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER := sudo -E
 endif
 
 .PHONY: programs build lab lab-programs test sim sim-mutants e2e kubernetes bench fuzz image release version fmt lint scripts deny advisories verify clean-lab test-arm64 test-encryption test-upgrade upgrade-fixture
+.PHONY: pictures bench-ui
 
 # With --workspace, the crates have the same features as in `build`, and none is built twice.
 programs: PROFILE := release
@@ -131,6 +135,13 @@ upgrade-fixture:
 	    WEFT_FIXTURE=$(or $(NAME),$(FROM),baseline) $(CARGO_TEST) --test system -- \
 	    --ignored --exact --nocapture upgrade_state::record
 
+pictures: UI := ui::pictures
+bench-ui: UI := ui::costs ui::live ui::large ui::flows::fifty
+pictures bench-ui:
+	@bash tests/setup.sh test
+	@$(MAKE) --no-print-directory build
+	$(CARGO_TEST) --test system -- $(UI) --include-ignored --nocapture --test-threads 1
+
 # Without SEEDS, as many as SECONDS allow. A failure prints how to replay it.
 # With LONG=1 the build takes minutes more, which pays in a run of hours.
 sim:
@@ -203,6 +214,7 @@ version:
 
 fmt:
 	cargo fmt --all
+	bash agent/page/check fmt
 
 lint:
 	cargo fmt --all --check
@@ -211,11 +223,12 @@ lint:
 deny:
 	cargo deny --locked check licenses bans sources
 
-# The scripts, and the workflows of GitHub.
+# The scripts, the workflows of GitHub, and the page.
 scripts:
 	@bash tests/setup.sh scripts
 	shellcheck --severity=warning $$(git ls-files | xargs grep -lE '^#!.*[ /](ba)?sh$$')
 	bash tests/pypi zizmor==1.32.0 zizmor --offline --quiet .github/workflows
+	bash agent/page/check
 
 # No part of `verify`: what fails here may be news of the day, with nothing changed.
 advisories:

@@ -53,6 +53,10 @@ rules:
   - apiGroups: [""]
     resources: [namespaces]
     verbs: [get, list, watch]
+  # Names of services, only while somebody looks at flows.
+  - apiGroups: [""]
+    resources: [services]
+    verbs: [list]
   # Ranges of services (Kubernetes 1.33 and later), to name an overlap with the pod network.
   - apiGroups: [networking.k8s.io]
     resources: [servicecidrs]

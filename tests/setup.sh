@@ -56,6 +56,8 @@ fi
 if [ "$what" = test ]; then
     need procps sysctl
     need conntrack conntrack
+    need chromium-headless-shell chromium-headless-shell
+    [ -d /usr/share/fonts/truetype/dejavu ] || missing+=(fonts-dejavu-core)
     need podman podman
     # For .ci/run: cargo-deny gets the known faults of dependencies with git.
     need make make

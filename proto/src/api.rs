@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 use crate::attachment::AttachmentKey;
 
 pub mod cluster;
+pub mod flows;
+pub mod network;
 pub mod policy;
 pub mod reason;
 pub mod takeover;

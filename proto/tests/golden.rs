@@ -201,6 +201,8 @@ fn all() -> Vec<(String, String)> {
     golden.add("tunnel_keys", &TunnelKeys { keys: vec![key, none] });
     golden.add("tunnel_pause", &TunnelPause { seconds: 600 });
     golden.add("tunnel_port", &TunnelPort { port: 6784 });
+    golden.add("view_ask", &ViewAsk { json: b"{}".to_vec() });
+    golden.add("view_reply", &ViewReply { json: b"{}".to_vec() });
     golden.add("summary_ask", &SummaryAsk);
     golden.add("summary", &Summary { json: b"{}".to_vec() });
     golden.add("takeover_ask", &TakeoverAsk { wish: None });

@@ -8,6 +8,7 @@ pub mod apiserver;
 pub mod audit;
 pub mod baseline;
 pub mod binaries;
+pub mod browser;
 pub mod captured_log;
 pub mod cluster;
 pub mod conditions;

@@ -45,6 +45,10 @@ pub trait Backend: Send + Sync + 'static {
         let why = format!("no agent of a node `{node}` is known here");
         Box::pin(std::future::ready(Err(BackendError::NotFound(why))))
     }
+    /// What the page asks; `None` while the agent starts.
+    fn observer(&self) -> Option<&dyn crate::ui::Observer> {
+        None
+    }
     /// Can ADD be served?
     fn readiness(&self) -> Readiness;
     /// Effective configuration, secrets removed.

@@ -18,7 +18,7 @@ use super::token::Token;
 use weft_config::Callers;
 
 /// Why a request is turned away: a word for the counter, the code, a sentence.
-struct Refusal(&'static str, StatusCode, &'static str);
+pub(super) struct Refusal(&'static str, StatusCode, pub(super) &'static str);
 
 /// Counts a client that hung up before its answer.
 struct Watch<'a> {
@@ -94,7 +94,7 @@ fn check(api: &Api, request: &Request) -> Result<(), Refusal> {
 }
 
 /// A name that somebody else's DNS points at us (DNS rebinding) is not ours.
-fn check_host(request: &Request) -> Result<(), Refusal> {
+pub(super) fn check_host(request: &Request) -> Result<(), Refusal> {
     let mut hosts = request.headers().get_all(header::HOST).iter();
     let (first, second) = (hosts.next(), hosts.next());
     let missing = first.is_none() && request.version() != Version::HTTP_10;
@@ -135,7 +135,7 @@ fn is_port(text: &str) -> bool {
     })
 }
 
-fn has_token(token: &Token, request: &Request) -> bool {
+pub(super) fn has_token(token: &Token, request: &Request) -> bool {
     let headers = request.headers();
     let own = headers.get(TOKEN_HEADER).map(HeaderValue::as_bytes);
     let bearer = headers

@@ -12,6 +12,7 @@ mod server;
 mod socket;
 mod stats;
 mod token;
+pub(crate) mod ui;
 mod v1;
 mod weave;
 
@@ -21,6 +22,7 @@ pub use pending::Pending;
 #[cfg(test)]
 pub(crate) use port::port_of;
 pub(crate) use port::{agent_at, is_roots, stranger};
+pub(crate) use server::listen_for_browser;
 pub use server::{ApiOptions, serve, serve_readers};
 pub use socket::{SocketError, socket};
 pub use stats::{ApiStats, BUCKETS, Histogram, StatsSnapshot};

@@ -1,16 +1,21 @@
 //! Probes, status pages, metrics: everything that only reads.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::{Path, RawQuery, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::Response;
+use tokio::time::timeout;
 use weft_proto::api::reason::Property;
 use weft_proto::api::{Condition, Health};
 
 use super::answer::{failure, json, later, metrics as metrics_answer, ok};
 use super::routes::{Api, not_found, query};
-use crate::status::{metrics, report, weave};
+use crate::status::{flows, metrics, report, weave};
+
+/// Flows must not cost a scrape the other metrics: Prometheus waits ten seconds.
+const FLOWS_PATIENCE: Duration = Duration::from_secs(6);
 
 /// [`readyz`] and the plugin's STATUS do not count these: a Node would be not ready for them, and the
 /// pods that run there be given up.
@@ -87,7 +92,13 @@ pub(super) async fn full_report(
 /// Prometheus.
 pub(super) async fn prometheus(State(api): State<Arc<Api>>) -> Response {
     let process = metrics::Process::read();
-    metrics_answer(metrics::render(&api.backend.status(), &api.stats.snapshot(), process.as_ref()))
+    let mut text = metrics::render(&api.backend.status(), &api.stats.snapshot(), process.as_ref());
+    if let Some(observer) = api.backend.observer()
+        && let Ok(Some(found)) = timeout(FLOWS_PATIENCE, observer.flows_for_metrics()).await
+    {
+        text.push_str(&flows::metrics(&found));
+    }
+    metrics_answer(text)
 }
 
 #[cfg(test)]

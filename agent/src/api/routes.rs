@@ -91,6 +91,7 @@ fn reading() -> Router<Arc<Api>> {
         .route("/metrics", get(probes::prometheus))
         .route("/healthz", get(probes::healthz))
         .route("/readyz", get(probes::readyz))
+        .merge(super::ui::routes())
 }
 
 fn finish(router: Router<Arc<Api>>, api: Arc<Api>) -> Router {

@@ -129,6 +129,16 @@ pub async fn serve_readers(
     listen(listener, router, limits, stats, shutdown).await;
 }
 
+/// Serves the routes of `agent ui` until `shutdown` completes.
+pub(crate) async fn listen_for_browser(
+    listener: TcpListener,
+    router: Router,
+    limits: Limits,
+    shutdown: impl Future<Output = ()> + Send,
+) {
+    listen(listener, router, limits, Arc::default(), shutdown).await;
+}
+
 async fn listen(
     listener: impl Source,
     router: Router,

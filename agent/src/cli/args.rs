@@ -92,6 +92,10 @@ pub(super) enum Cmd {
         #[command(flatten)]
         output: OutputArg,
     },
+    /// Who talks to whom: connections by pod and service, with bytes and rates, and what was refused
+    Flows(super::flows::FlowsArgs),
+    /// Serve a page that shows the whole network, and print its address
+    Ui(super::ui::UiArgs),
     /// Network policy: why is a connection allowed or refused?
     Policy {
         #[command(subcommand)]
@@ -215,6 +219,10 @@ pub(super) fn command() -> Command {
     command = command.mut_subcommand("policy", |policy| {
         policy.mut_subcommand("explain", |sub| with_vars(sub, |var| CLIENT_VARS.contains(&var)))
     });
+    for name in ["flows", "ui"] {
+        command =
+            command.mut_subcommand(name, |sub| with_vars(sub, |var| CLIENT_VARS.contains(&var)));
+    }
     for name in CONFIGURED {
         command = command.mut_subcommand(name, |sub| with_vars(sub, |_| true));
     }

@@ -42,13 +42,14 @@ pub(super) enum ClientError {
     Refused { code: u16, message: String },
     /// The token could not be read.
     #[error(
-        "cannot read {path} ({cause}): this command changes something and needs the agent's token, \
+        "cannot read {path} ({cause}): this command needs the agent's token, \
          which only root can read; RUN_DIR says where it is"
     )]
     Token { path: String, cause: io::Error },
 }
 
 /// The agent of this machine.
+#[derive(Clone)]
 pub(super) struct Client {
     endpoint: Endpoint,
 }

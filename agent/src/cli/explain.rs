@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use super::out::{Out, complain};
 
 /// The page itself, so that the two never differ.
-const PAGE: &str = include_str!("../../../docs/conditions.md");
+static PAGE: &str = include_str!("../../../docs/conditions.md");
 
 /// `agent explain [REASON]`: without one, all that there are.
 pub(super) fn explain(reason: Option<&str>) -> std::io::Result<ExitCode> {
@@ -26,6 +26,11 @@ pub(super) fn explain(reason: Option<&str>) -> std::io::Result<ExitCode> {
         }
     });
     Ok(ExitCode::from(super::USAGE))
+}
+
+/// What the page says of one condition, as plain text.
+pub(crate) fn explanation(reason: &str) -> Option<String> {
+    section(PAGE, reason).map(plain)
 }
 
 fn reasons(page: &str) -> impl Iterator<Item = &str> {

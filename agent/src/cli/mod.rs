@@ -4,10 +4,12 @@
 mod args;
 mod client;
 mod explain;
+mod flows;
 mod out;
 mod recover;
 mod remote;
 mod takeover;
+mod ui;
 
 use std::ffi::OsString;
 use std::io::IsTerminal;
@@ -24,6 +26,7 @@ use weft_proto::settings::Takeover;
 pub use args::Output;
 use args::{Cli, Cmd, PolicyCmd};
 use client::Client;
+pub(crate) use explain::explanation;
 use out::{Out, complain};
 use weft_config::{Config, ConfigErrors, Env, Flags, LogFormat, ProcessEnv, VARS, fingerprint};
 
@@ -129,6 +132,8 @@ fn ask(command: Cmd, client: &Client) -> ExitCode {
         Cmd::Report { .. } => finish(remote::report(client)),
         Cmd::Config { output, .. } => finish(remote::config(client, output.output)),
         Cmd::Ps { names, output } => finish(remote::ps(client, &names, output.output)),
+        Cmd::Flows(args) => finish(flows::flows(client, &args)),
+        Cmd::Ui(args) => finish(ui::ui(client, &args)),
         Cmd::Policy { ask: PolicyCmd::Explain { from, to, port, output } } => {
             finish(remote::explain(client, &from, &to, &port, output.output))
         }

@@ -242,6 +242,10 @@ impl App {
 }
 
 impl Backend for App {
+    fn observer(&self) -> Option<&dyn crate::ui::Observer> {
+        Some(self)
+    }
+
     fn status(&self) -> Status {
         self.build_status()
     }

@@ -31,6 +31,7 @@ const BRIDGED: [&str; 2] =
 const FORWARD4: &str = "net.ipv4.ip_forward";
 const FORWARD6: &str = "net.ipv6.conf.all.forwarding";
 const LIBERAL: &str = "net.netfilter.nf_conntrack_tcp_be_liberal";
+const ACCOUNTING: &str = "net.netfilter.nf_conntrack_acct";
 
 /// Removes everything of ours from this machine's kernel and host directories, and the
 /// annotations from its Node where that can be reached. What stays is said, with the command
@@ -132,19 +133,21 @@ fn parameters(former: Option<&Former>, others: &[String]) -> (Vec<String>, Vec<S
              sysctl -w {name}=1"
         ));
     }
-    for name in [LIBERAL, FORWARD4, FORWARD6].into_iter().filter(|name| is(path(name), "1")) {
+    for name in
+        [LIBERAL, ACCOUNTING, FORWARD4, FORWARD6].into_iter().filter(|name| is(path(name), "1"))
+    {
         let was = former.map(|former| former.get(&path(name)).map_or("1", String::as_str));
         if was == Some("1") {
             continue;
         }
-        let needed = name != LIBERAL && !others.is_empty();
+        let needed = ![LIBERAL, ACCOUNTING].contains(&name) && !others.is_empty();
         if was.is_some() && !needed && sysctl::write(&path(name), "0").is_ok() {
             back.push(format!("the setting {name}=1: it is 0 again, as before weft"));
             continue;
         }
         let by = if was.is_some() { "as weft set it" } else { "perhaps by weft" };
         let why = match (name, others) {
-            (LIBERAL, _) => String::new(),
+            (LIBERAL | ACCOUNTING, _) => String::new(),
             (_, []) => "; containers, virtual machines and routers need that".to_owned(),
             (_, others) => format!("; {} may need that", others.join(", ")),
         };

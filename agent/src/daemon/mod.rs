@@ -73,6 +73,8 @@ pub(crate) struct NodeHealth {
     pub(crate) findings: crate::conditions::history::Findings,
     /// Since when the voters decide nothing.
     pub(crate) undecided: Mutex<Option<Instant>>,
+    /// What is kept while somebody looks at the page, or at flows.
+    pub(crate) watching: crate::ui::Watching,
 }
 
 /// Where other nodes are, and whether packets reach them.

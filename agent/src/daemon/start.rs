@@ -237,6 +237,7 @@ async fn serve(mut config: Config) -> Result<End> {
             said: Mutex::default(),
             findings: crate::conditions::history::Findings::open(&config.run_dir),
             undecided: Mutex::default(),
+            watching: crate::ui::Watching::default(),
         },
         overlay: super::Overlay::new(&config, underlay),
         life: super::Life {
@@ -491,6 +492,7 @@ fn spawn_tasks(
     spawn_in(tasks, status::watch_quorum(Arc::clone(app)));
     spawn_in(tasks, condition_log::run(Arc::clone(app)));
     spawn_in(tasks, slow_disk::watch(Arc::clone(app)));
+    spawn_in(tasks, crate::ui::run(Arc::clone(app)));
     spawn_in(tasks, remote_pod_lookup::ask(Arc::clone(app)));
     spawn_in(tasks, policy_feed::run(Arc::clone(app)));
     spawn_in(tasks, policy_feed::keep(Arc::clone(app)));

@@ -39,7 +39,14 @@ fn read(name: String, answer: Result<Frame, CallError>, kubernetes: bool) -> Nod
     match read_json(answer, |summary: Summary| summary.json) {
         // The name by which the cluster knows it counts.
         Ok(summary) => NodeSummary { name, answers: true, ..summary },
-        Err(NoAnswer::OlderVersion) => {
+        Err(why) => unanswered(name, why, kubernetes),
+    }
+}
+
+/// What can be said of a node whose answer is of no use.
+pub(crate) fn unanswered(name: String, why: NoAnswer, kubernetes: bool) -> NodeSummary {
+    match why {
+        NoAnswer::OlderVersion => {
             let older = Condition::new(
                 Health::Degraded,
                 Reason::OlderVersion,
@@ -54,7 +61,7 @@ fn read(name: String, answer: Result<Frame, CallError>, kubernetes: bool) -> Nod
                 ..NodeSummary::default()
             }
         }
-        Err(NoAnswer::Failed(why)) => silent(name, &why, kubernetes),
+        NoAnswer::Failed(why) => silent(name, &why, kubernetes),
     }
 }
 

@@ -129,6 +129,14 @@ async fn probe(app: Arc<App>) {
                 left -= 1;
                 handle_packet(&app, &mut echo, &mut v6, &buffer6, got);
             }
+            probes = app.health.watching.meter.due(&app) => {
+                for (address, nonce) in probes {
+                    let (bytes, to) = (Packet::Request(nonce).encode(SMALLEST), (address, PROBE_PORT));
+                    // Not sent is not answered.
+                    let socket = if address.is_ipv4() { &v4 } else { &v6 };
+                    let _ = socket.as_ref().map(|socket| socket.send(&bytes, to.into()));
+                }
+            }
             _ = ticks.tick() => {
                 // What waits in a socket must not be counted as lost, if this task was late.
                 for (slot, buffer) in [(&mut v4, &mut buffer4), (&mut v6, &mut buffer6)] {
@@ -207,6 +215,7 @@ fn handle_packet(
                 Err(_) => probing.unsent += 1,
             }
         }
+        Some(Packet::Answer(nonce)) if app.health.watching.meter.answer(from.ip(), nonce) => {}
         Some(Packet::Answer(nonce)) if from.port() == PROBE_PORT => {
             if probing.doubted.get(&nonce).is_none_or(|doubted| doubted.address != from.ip()) {
                 probing.prober.answer(now, from.ip(), nonce);

@@ -101,7 +101,7 @@ pub fn render(status: &Status, api: &StatsSnapshot, process: Option<&Process>) -
 }
 
 #[derive(Default)]
-pub(super) struct Page(String);
+pub(super) struct Page(pub(super) String);
 
 impl Page {
     pub(super) fn head(&mut self, name: &str, kind: &str, help: &str) {

@@ -2,6 +2,7 @@
 //! [`weft_proto::api::Status`].
 
 pub mod cluster;
+pub mod flows;
 mod history;
 pub mod metrics;
 pub mod policy;

@@ -74,6 +74,18 @@ pub struct Effective {
     pub fingerprint: Option<String>,
 }
 
+/// What the page shows at `STATUS_ADDR`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum StatusUi {
+    /// There is no page.
+    #[default]
+    Off,
+    /// Nodes, paths, addresses and conditions.
+    Nodes,
+    /// Also pods and flows.
+    All,
+}
+
 /// Everything the agent can be told.
 #[derive(Clone)]
 pub struct Config {
@@ -103,6 +115,10 @@ pub struct Config {
     pub metrics_addr: Option<SocketAddr>,
     /// Listener of the read-only routes.
     pub status_addr: Option<SocketAddr>,
+    /// What the page shows there.
+    pub status_ui: StatusUi,
+    /// Flows in the metrics.
+    pub flow_metrics: usize,
     /// Keep accepts in iptables' FORWARD chain where it drops.
     pub forward_accept: bool,
     /// Established flows between pods skip the host's network stack.
@@ -326,6 +342,14 @@ fn read(r: &mut Reader<'_>) -> Config {
         ranges,
         metrics_addr: r.get("METRICS_ADDR", None, value::listen),
         status_addr: r.get("STATUS_ADDR", None, value::listen),
+        status_ui: r.word(
+            "STATUS_UI",
+            [("off", StatusUi::Off), ("nodes", StatusUi::Nodes), ("all", StatusUi::All)],
+        ),
+        flow_metrics: r.get("FLOW_METRICS", 0, |text| {
+            value::bounded(text, 0, 1000)
+                .and_then(|n| usize::try_from(n).map_err(|_| String::new()))
+        }),
         forward_accept: r.word("FORWARD_ACCEPT", AUTO),
         fast_path: r.word("FAST_PATH", AUTO),
         masquerade_keeps_ports: r.word("MASQUERADE_PORTS", [("random", false), ("keep", true)]),

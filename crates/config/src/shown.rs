@@ -23,6 +23,7 @@ impl Shown for Takeover {}
 impl Shown for UnknownPods {}
 impl Shown for Callers {}
 impl Shown for LogFormat {}
+impl Shown for super::StatusUi {}
 
 impl<T: Shown> Shown for Option<T> {
     fn shown(&self, text: &str) -> String {

@@ -65,6 +65,8 @@ const WRONG: &[(&str, &[&str])] = &[
     ("EXPOSE_IP", &["x", "192.168.1.1", "10.32.0.1/33", "224.0.0.1/8", "0.0.0.0/8"]),
     ("METRICS_ADDR", &["x", "6782", "0.0.0.0", "host:6782", ":0", "0.0.0.0:0", ":x"]),
     ("STATUS_ADDR", &["x", "6782", "1.2.3.4:99999"]),
+    ("STATUS_UI", &["on", "pods"]),
+    ("FLOW_METRICS", &["x", "-1", "1001"]),
     ("FORWARD_ACCEPT", &["maybe", "2"]),
     ("FAST_PATH", &["maybe", "2"]),
     ("MASQUERADE_PORTS", &["on", "1"]),

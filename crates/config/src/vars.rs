@@ -152,6 +152,11 @@ pub const VARS: &[Var] = &[
         .alias(&["WEAVE_STATUS_ADDR"])
         .example("10.0.0.1:6782")
         .help("where the read-only routes are served besides HTTP_ADDR"),
+    Var::new("STATUS_UI", "off", "off, nodes or all").words(&["off", "nodes", "all"])
+        .help("the page at STATUS_ADDR, for whoever reaches it; nodes: without pods and flows"),
+    Var::new("FLOW_METRICS", "0", "a number from 0 to 1000").words(&["0"])
+        .example("50")
+        .help("so many of the busiest flows are in /metrics, with names of pods and services"),
     Var::new("NO_MASQ_LOCAL", "1", BOOL).words(SWITCH)
         .alias(&["WEAVE_NO_MASQ_LOCAL"])
         .help("keep the client's address towards pods; 0 is taken, but weft never hides it"),

@@ -210,6 +210,8 @@ fn sysctls(intent: &Intent, facts: &NodeFacts, tunnels: &[&str]) -> BTreeMap<Str
     // would have the answer of a service from a pod, and reset the connection. kube-proxy drops
     // such packets, but not in its nftables mode.
     set("net/netfilter/nf_conntrack_tcp_be_liberal".to_owned(), "1");
+    // Bytes for `agent flows`. Always, because a connection gets its counters only when it begins.
+    set("net/netfilter/nf_conntrack_acct".to_owned(), "1");
     if has_v6(intent) {
         set(forwarding("all"), "1");
         set(disable_ipv6(BRIDGE), "0");

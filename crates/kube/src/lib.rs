@@ -35,6 +35,7 @@ pub mod proxy;
 pub mod record;
 pub mod recovery;
 mod retry_after;
+pub mod service_names;
 mod services;
 pub mod watch;
 

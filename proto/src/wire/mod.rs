@@ -67,4 +67,6 @@ messages! {
     91 / 1 v1::Summary, limit 64 << 10;
     92 / 1 v1::TakeoverAsk, limit 16;
     93 / 1 v1::TakeoverReply, limit 256 << 10;
+    200 / 1 v1::ViewAsk, limit 4096;
+    201 / 1 v1::ViewReply, limit 4 << 20;
 }

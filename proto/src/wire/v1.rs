@@ -484,6 +484,23 @@ pub struct Summary {
     pub json: Vec<u8>,
 }
 
+/// A question for the page, or for `agent flows`. One that a node does not know gets
+/// [`Failure::UNKNOWN_KIND`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ViewAsk {
+    /// The question as JSON: it may gain fields between versions.
+    #[serde(with = "whole")]
+    pub json: Vec<u8>,
+}
+
+/// Answer to [`ViewAsk`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ViewReply {
+    /// [`crate::api::network::NodeReport`] or [`crate::api::flows::Flows`] as JSON.
+    #[serde(with = "whole")]
+    pub json: Vec<u8>,
+}
+
 /// "How far are you on the way from another network to this one?", and, with a wish, "go there". Who
 /// asks is a member of the mesh, where only root can have it asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

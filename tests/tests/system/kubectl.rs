@@ -64,6 +64,29 @@ fn it_asks_the_agent_of_the_node_or_one_that_is_ready() -> Result {
 }
 
 #[test]
+fn it_forwards_a_port_to_the_page_and_leaves_nothing_running() -> Result {
+    let path = Path::new(
+        r#"#!/bin/sh
+case "$*" in
+*"get pods"*) echo 'net weft-c n3 true' ;;
+"exec -i -n net weft-c -c weft -- agent ui --until-eof") echo http://127.0.0.1:41000/key/ui; cat ;;
+"port-forward -n net weft-c --address 127.0.0.1 "*:41000)
+    here=${7%:*}; echo "Forwarding from 127.0.0.1:${here:-39000} -> 41000" ;;
+esac
+"#,
+    )?;
+    // The output ends only when the stand-in for `agent ui` has seen the end of its input.
+    for (arguments, port) in [(&["ui"][..], 39000), (&["ui", "--port", "8080"], 8080)] {
+        let (code, said) = path.weft(arguments)?;
+        ensure!(said.starts_with(&format!("http://127.0.0.1:{port}/key/ui\n")), "{said}");
+        ensure!(code == Some(2) && said.ends_with("has ended"), "{said}");
+    }
+    let (code, said) = path.weft(&["ui", "now"])?;
+    ensure!(code == Some(2) && said.contains("usage"), "{said}");
+    Ok(())
+}
+
+#[test]
 fn it_says_where_no_weft_is() -> Result {
     let path = Path::new("#!/bin/sh\n")?;
     let (code, said) = path.weft(&[])?;

@@ -57,6 +57,7 @@ mod takeover;
 mod takeover_command;
 mod takeover_obstacles;
 mod trust;
+mod ui;
 mod upgrade;
 mod upgrade_state;
 mod weave;

@@ -65,6 +65,14 @@ fn life_of_a_policy() -> Result<BTreeSet<String>> {
     lab.api.put(&objects::cluster_network_policy("all", spec))?;
     lab.converge()?;
     lab.attach("nowhere", "unknown", 2, "00000000-0000-0000-0000-000000000000")?;
+    // A flow whose destination is translated may be one to a service.
+    let front = &lab.pods["shop/front"];
+    let rule = format!("type nat hook output priority -100; udp dport 9 dnat to {}", front.address);
+    let node = lab.cluster.node(1);
+    node.exec(&["nft", &format!("table ip proxy {{ chain services {{ {rule}; }}; }}")])?;
+    let gateway = lab.cluster.plan.gateway;
+    node.netns().run(|| std::net::UdpSocket::bind("0.0.0.0:0")?.send_to(b"", (gateway, 9)))??;
+    node.request("GET", "/v1/flows", b"")?;
     ensure!(refusals(&lab.api).is_empty(), "refused: {:?}", refusals(&lab.api));
     Ok(lab.api.unused_rights())
 }

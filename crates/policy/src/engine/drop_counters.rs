@@ -6,8 +6,10 @@ use std::time::Instant;
 
 use weft_host::collections::CollectTree;
 use weft_proto::Family;
+use weft_proto::api::flows::Flow;
 use weft_proto::api::{PolicyRefusedPort, PolicyStatus};
 
+use super::recent_refusals::RecentRefusals;
 use crate::explain::{End, Explanation, Question, Reason};
 use crate::nflog::{Cause, Drop, DropLogLimiter, protocol_name};
 use crate::nft::kernel;
@@ -29,6 +31,7 @@ pub(super) struct DropCounters {
     /// Refused packets that no port counts.
     other: u64,
     limiter: DropLogLimiter,
+    recent: RecentRefusals,
     pub(super) logged: u64,
 }
 
@@ -106,8 +109,14 @@ impl DropCounters {
         }
     }
 
+    /// What was refused lately, with the rules.
+    pub(super) fn recent(&mut self, world: &World, now: Instant) -> Vec<Flow> {
+        self.recent.list(now, |drop, direction| why(world, drop, direction))
+    }
+
     /// Writes a refused packet to the log, unless there is too much of it.
     pub(super) fn tell(&mut self, world: &World, drop: Drop, now: Instant) {
+        self.recent.add(drop, now);
         if self.limiter.admit(drop, now) {
             self.logged += 1;
             tracing::info!(target: "weft_agent::policy", "{}", line(world, &drop));

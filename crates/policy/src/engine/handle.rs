@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 use weft_proto::api::Condition;
+use weft_proto::api::flows::Flow;
 
 use super::driver::Driver;
 use super::report::PolicyReport;
@@ -43,6 +44,7 @@ pub(super) enum Command {
     Explain(Box<Question>, oneshot::Sender<Result<Explanation, ExplainError>>),
     /// Those of them that are forbidden.
     Judge(Vec<Entry>, std::sync::mpsc::Sender<Vec<Entry>>),
+    Refusals(oneshot::Sender<Vec<Flow>>),
     Stop,
 }
 
@@ -278,6 +280,14 @@ impl EngineHandle {
     /// What an operator should know.
     pub fn conditions(&self) -> Vec<Condition> {
         lock(&self.shared().told).conditions.clone()
+    }
+
+    /// Connections that were refused lately, the latest first.
+    pub async fn refusals(&self) -> Result<Vec<Flow>, PolicyError> {
+        let (tell, told) = oneshot::channel();
+        lock(&self.shared().inbox).commands.push(Command::Refusals(tell));
+        self.shared().wake();
+        told.await.map_err(|_| PolicyError::Stopped)
     }
 
     /// Which policies and rules decide about a connection.

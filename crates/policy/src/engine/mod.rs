@@ -8,6 +8,7 @@
 mod driver;
 mod drop_counters;
 mod handle;
+mod recent_refusals;
 mod report;
 mod tell;
 mod wanted;

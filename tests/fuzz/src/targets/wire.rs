@@ -85,6 +85,7 @@ pub(super) fn message(bytes: &[u8]) {
     each! {
         Hello HelloAck Failure Ack Swim Rumor SyncSummary SyncLeaves SyncPart SyncPartReply
         LedgerHead LedgerPull LedgerDelta LedgerSnapshot Raft RaftReply FoundingAsk FoundingState
+        ViewAsk ViewReply
         Propose ProposeReply Donate DonateReply Echo HolderAsk HolderReply TunnelKeyAsk TunnelKeys
         TunnelPause TunnelPort SummaryAsk Summary TakeoverAsk TakeoverReply
     }

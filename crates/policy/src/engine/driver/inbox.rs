@@ -56,6 +56,10 @@ impl Driver {
                 Command::Explain(question, tell) => {
                     let _ = tell.send(self.knowledge.world.explain(&question));
                 }
+                Command::Refusals(tell) => {
+                    let world = &self.knowledge.world;
+                    let _ = tell.send(self.findings.drop_counters.recent(world, Instant::now()));
+                }
                 Command::Judge(mut entries, tell) => {
                     let state = self.knowledge.world.state();
                     let following = matches!(self.rules.stage, Stage::Following(_));

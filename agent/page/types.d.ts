@@ -1,0 +1,107 @@
+// The agent's JSON, as far as the page uses it: proto/src/api/network.rs and flows.rs.
+
+export type Health = "ok" | "degraded" | "broken";
+export type PathState = "ok" | "unknown" | "detour" | "lossy" | "failing";
+
+export interface Path {
+  to: string;
+  state: PathState;
+  rtt_us?: number;
+  loss_percent?: number;
+  via?: string;
+  encrypted?: boolean;
+}
+
+export interface NetworkNode {
+  name: string;
+  health?: Health;
+  silent?: boolean;
+  blocks: string[];
+  addresses: number;
+  leases: number;
+  reasons?: string[];
+  paths?: Path[];
+}
+
+export interface Condition {
+  health: Health;
+  reason: string;
+  message: string;
+  hint: string;
+  since_s?: number | null;
+}
+
+export interface Finding {
+  health: Health;
+  reason: string;
+  count: number;
+  examples: [string, Condition][];
+}
+
+export interface Network {
+  round: number;
+  seen_from: string;
+  health: Health;
+  complete: boolean;
+  nodes: NetworkNode[];
+  findings: Finding[];
+  addresses: {
+    ranges: string[];
+    usable: number;
+    leases: number;
+    unowned: number;
+    quarantined: number;
+  };
+}
+
+export interface PolicyDirection {
+  isolated: boolean;
+  restricted: boolean;
+  policies: string[];
+  refused: number;
+}
+
+export interface NodeReport {
+  summary: { version: string; uptime_s: number; conditions: Condition[] };
+  underlay: string[];
+  paths: Path[];
+  pods: {
+    name: string;
+    addresses: string[];
+    ingress: PolicyDirection | null;
+    egress: PolicyDirection | null;
+  }[];
+}
+
+export interface End {
+  address: string | null;
+  port: number | null;
+  name: string | null;
+}
+
+export interface Flow {
+  node: string;
+  from: End;
+  to: End;
+  service: End | null;
+  protocol: string;
+  open: number;
+  answered: boolean;
+  bytes: [number, number];
+  bytes_per_second: [number, number];
+  refused: { direction: string; rule: string; packets: number; ago_s: number } | null;
+}
+
+export interface Flows {
+  flows: Flow[];
+  truncated: boolean;
+  notes: string[];
+}
+
+/** What the agent has answered, or why it has not. Neither: not yet. */
+export interface Answer<T> {
+  value?: T;
+  error?: string;
+}
+
+export type Child = Node | string | false | null | undefined | Child[];

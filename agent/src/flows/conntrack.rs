@@ -1,0 +1,161 @@
+//! Reads the kernel's table of connections, with their counters.
+
+use std::hash::{DefaultHasher, Hasher};
+use std::net::IpAddr;
+
+use nix::libc::{AF_UNSPEC, NETLINK_NETFILTER};
+use weft_netlink::codec::{attr, attrs, be32, ip};
+use weft_netlink::conntrack::GET;
+use weft_netlink::nft::batch::header;
+use weft_netlink::socket::{Refused, Requests};
+
+// From linux/netfilter/nfnetlink_conntrack.h.
+const CTA_TUPLE_ORIG: u16 = 1;
+const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_STATUS: u16 = 3;
+const CTA_PROTOINFO: u16 = 4;
+const CTA_COUNTERS_ORIG: u16 = 9;
+const CTA_COUNTERS_REPLY: u16 = 10;
+const CTA_ID: u16 = 12;
+const CTA_TUPLE_IP: u16 = 1;
+const CTA_TUPLE_PROTO: u16 = 2;
+const CTA_PROTO_NUM: u16 = 1;
+const CTA_PROTO_SRC_PORT: u16 = 2;
+const CTA_PROTO_DST_PORT: u16 = 3;
+const CTA_PROTOINFO_TCP: u16 = 1;
+const CTA_PROTOINFO_TCP_STATE: u16 = 1;
+const CTA_COUNTERS_BYTES: u16 = 2;
+/// `CTA_IP_V4_SRC`, `CTA_IP_V6_SRC`.
+const SOURCE: [u16; 2] = [1, 3];
+/// `CTA_IP_V4_DST`, `CTA_IP_V6_DST`.
+const DESTINATION: [u16; 2] = [2, 4];
+const IPS_SEEN_REPLY: u32 = 1 << 1;
+/// `TCP_CONNTRACK_TIME_WAIT`, `TCP_CONNTRACK_CLOSE`.
+const CLOSED: [u8; 2] = [7, 8];
+
+/// An address and a port; 0 for protocols without ports.
+pub(super) type Socket = (IpAddr, u16);
+
+/// One tracked connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Connection {
+    /// The same in every reading, and another for the next connection with these ports.
+    pub(super) id: u64,
+    pub(super) protocol: u8,
+    pub(super) client: IpAddr,
+    /// What the client has called.
+    pub(super) called: Socket,
+    /// Who answers.
+    pub(super) server: Socket,
+    pub(super) open: bool,
+    pub(super) answered: bool,
+    /// From the client, and to it. Only connections that began with `nf_conntrack_acct=1` have them.
+    pub(super) bytes: Option<[u64; 2]>,
+}
+
+/// Passes on all connections of the calling thread's network namespace. Blocks.
+pub(super) fn read(mut each: impl FnMut(&Connection)) -> Result<(), Refused> {
+    let mut netfilter = Requests::open(NETLINK_NETFILTER as isize)?;
+    netfilter.dump(
+        GET,
+        |w| header(w, AF_UNSPEC as u8, 0),
+        |_, payload| payload.get(4..).and_then(parse).iter().for_each(&mut each),
+    )
+}
+
+fn parse(body: &[u8]) -> Option<Connection> {
+    // One pass: a table may have a million entries.
+    let mut found: [&[u8]; CTA_ID as usize + 1] = Default::default();
+    for (kind, value) in attrs(body) {
+        if let Some(slot) = found.get_mut(usize::from(kind)) {
+            *slot = value;
+        }
+    }
+    let get = |kind: u16| found[usize::from(kind)];
+    let (original, reply) = (get(CTA_TUPLE_ORIG), get(CTA_TUPLE_REPLY));
+    let bytes =
+        |kind| Some(u64::from_be_bytes(attr(get(kind), CTA_COUNTERS_BYTES)?.try_into().ok()?));
+    let state = attr(get(CTA_PROTOINFO), CTA_PROTOINFO_TCP)
+        .and_then(|tcp| attr(tcp, CTA_PROTOINFO_TCP_STATE)?.first());
+    // The kernel's id has 32 bits: among 100,000 connections two have the same.
+    let mut id = DefaultHasher::new();
+    id.write(original);
+    id.write(get(CTA_ID));
+    Some(Connection {
+        id: id.finish(),
+        protocol: *attr(attr(original, CTA_TUPLE_PROTO)?, CTA_PROTO_NUM)?.first()?,
+        client: address(original, SOURCE)?,
+        called: (address(original, DESTINATION)?, port(original, CTA_PROTO_DST_PORT)),
+        server: (address(reply, SOURCE)?, port(reply, CTA_PROTO_SRC_PORT)),
+        open: state.is_none_or(|state| !CLOSED.contains(state)),
+        answered: be32(get(CTA_STATUS))? & IPS_SEEN_REPLY != 0,
+        bytes: bytes(CTA_COUNTERS_ORIG).zip(bytes(CTA_COUNTERS_REPLY)).map(Into::into),
+    })
+}
+
+fn address(tuple: &[u8], kinds: [u16; 2]) -> Option<IpAddr> {
+    ip(attrs(attr(tuple, CTA_TUPLE_IP)?).find(|(kind, _)| kinds.contains(kind))?.1)
+}
+
+fn port(tuple: &[u8], kind: u16) -> u16 {
+    let bytes = attr(tuple, CTA_TUPLE_PROTO).and_then(|ports| attr(ports, kind)?.try_into().ok());
+    bytes.map_or(0, u16::from_be_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_netlink::codec::Writer;
+
+    use super::*;
+
+    fn at(text: &str) -> Socket {
+        let socket: std::net::SocketAddr = text.parse().unwrap();
+        (socket.ip(), socket.port())
+    }
+
+    /// A closed connection to a service.
+    fn message() -> Vec<u8> {
+        let mut w = Writer::default();
+        for (kind, from, to) in [
+            (CTA_TUPLE_ORIG, at("[fd00::1]:40000"), at("[fd01::5]:80")),
+            (CTA_TUPLE_REPLY, at("[fd00::2]:8080"), at("[fd00::1]:40000")),
+        ] {
+            w.nest(kind, |w| {
+                w.nest(CTA_TUPLE_IP, |w| {
+                    w.attr_ip(SOURCE[1], from.0);
+                    w.attr_ip(DESTINATION[1], to.0);
+                });
+                w.nest(CTA_TUPLE_PROTO, |w| {
+                    w.attr_u8(CTA_PROTO_NUM, 6);
+                    w.attr(CTA_PROTO_SRC_PORT, &from.1.to_be_bytes());
+                    w.attr(CTA_PROTO_DST_PORT, &to.1.to_be_bytes());
+                });
+            });
+        }
+        w.attr_be32(CTA_STATUS, IPS_SEEN_REPLY);
+        w.nest(CTA_PROTOINFO, |w| {
+            w.nest(CTA_PROTOINFO_TCP, |w| w.attr_u8(CTA_PROTOINFO_TCP_STATE, CLOSED[0]));
+        });
+        for (kind, bytes) in [(CTA_COUNTERS_ORIG, 100_u64), (CTA_COUNTERS_REPLY, 1 << 40)] {
+            w.nest(kind, |w| w.attr(CTA_COUNTERS_BYTES, &bytes.to_be_bytes()));
+        }
+        w.bytes().to_vec()
+    }
+
+    #[test]
+    fn the_server_is_who_answers() {
+        let found = parse(&message()).unwrap();
+        assert_eq!((found.called, found.server), (at("[fd01::5]:80"), at("[fd00::2]:8080")));
+        assert_eq!((found.open, found.answered, found.bytes), (false, true, Some([100, 1 << 40])));
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn a_damaged_message_never_panics(at in 0..200_usize, byte: u8, cut in 0..300_usize) {
+            let mut bytes = message();
+            bytes[at] = byte;
+            bytes.truncate(cut);
+            let _ = parse(&bytes);
+        }
+    }
+}

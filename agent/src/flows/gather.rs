@@ -1,0 +1,125 @@
+//! One list of the flows of several nodes.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use weft_cluster::leases::BackendError;
+use weft_proto::api::flows::{Flow, Flows};
+
+use super::{Scope, Selection, local, names};
+use crate::daemon::App;
+use crate::nodes::ask::others;
+use crate::ui::questions::{Question, ask_one, find};
+
+/// Each node that is asked reads its whole table.
+const MOST_NODES: usize = 128;
+const PATIENCE: Duration = Duration::from_secs(3);
+
+/// Asks the nodes. Of several, one that does not answer is named in a note.
+pub(crate) async fn gather(
+    app: &App,
+    scope: &Scope,
+    selection: &Selection,
+) -> Result<Flows, BackendError> {
+    let mut nodes = vec![(app.me, app.config.node_name.clone())];
+    match scope {
+        Scope::Here => {}
+        Scope::Node(name) => nodes = vec![(find(app, name)?, name.clone())],
+        Scope::Cluster => nodes.extend(others(app)),
+    }
+    if nodes.len() > MOST_NODES {
+        let why = format!("flows of all nodes are listed for up to {MOST_NODES} nodes: choose one");
+        return Err(BackendError::Bad(why));
+    }
+    let question = Question::Flows(selection.clone());
+    let asked = nodes.iter().map(|(node, _)| ask_one::<Flows>(app, *node, &question, PATIENCE));
+    let mut all = Flows::default();
+    for ((_, name), answer) in nodes.iter().zip(join_all(asked).await) {
+        match answer {
+            Ok(Flows { flows, truncated, notes }) => {
+                all.flows.extend(flows.into_iter().map(|flow| Flow { node: name.clone(), ..flow }));
+                all.notes.extend(notes.iter().map(|note| format!("{name}: {note}")));
+                all.truncated |= truncated;
+            }
+            Err(why) if *scope == Scope::Cluster => all.notes.push(format!("{name}: {why}")),
+            Err(why) => return Err(BackendError::NotReady(format!("{name}: {why}"))),
+        }
+    }
+    all.flows = merge(all.flows);
+    all.truncated |= local::truncate(&mut all.flows, selection.limit);
+    names::complete(app, &mut all).await;
+    Ok(all)
+}
+
+type Ends = (Option<IpAddr>, Option<IpAddr>, Option<u16>, String);
+
+fn ends(flow: &Flow) -> Ends {
+    (flow.from.address, flow.to.address, flow.to.port, flow.protocol.clone())
+}
+
+/// Lists each flow once: refused ones first, the latest on top; then the busiest.
+fn merge(mut flows: Vec<Flow>) -> Vec<Flow> {
+    // The client's node has named the client. Only that node knows which service was called.
+    let at_client = |flow: &Flow| flow.from.name.is_some() || flow.service.is_some();
+    // For the same ends: the node whose count is taken, and whether they were refused.
+    let mut seen: BTreeMap<Ends, (Option<String>, bool)> = BTreeMap::new();
+    for flow in &flows {
+        let (node, refused) = seen.entry(ends(flow)).or_default();
+        if flow.refused.is_some() {
+            *refused = true;
+        } else if node.is_none() || at_client(flow) {
+            *node = Some(flow.node.clone());
+        }
+    }
+    flows.retain(|flow| {
+        let (node, refused) = &seen[&ends(flow)];
+        let is_sum = flow.from.address.is_none() || flow.to.address.is_none();
+        // What the server's node refuses, the client's node tracks as unanswered.
+        let counts = node.as_ref() == Some(&flow.node) && (flow.answered || !refused);
+        flow.refused.is_some() || is_sum || counts
+    });
+    let mut sorted = BTreeMap::new();
+    for (index, flow) in flows.into_iter().enumerate() {
+        let ago = flow.refused.as_ref().map_or(u64::MAX, |refusal| refusal.ago_s);
+        let rate = flow.bytes_per_second.iter().sum::<f64>() as u64;
+        sorted.insert((ago, !rate, !flow.bytes[0].saturating_add(flow.bytes[1]), index), flow);
+    }
+    sorted.into_values().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_proto::api::flows::{End, Refusal};
+
+    use super::*;
+
+    /// From a pod of n1 to a port on n2, as `node` counts it.
+    fn flow(node: &str, port: u16, rate: f64) -> Flow {
+        let name = (node == "n1").then(|| "shop/web".to_owned());
+        Flow {
+            node: node.to_owned(),
+            from: End { address: Some([10, 32, 0, 1].into()), port: None, name },
+            to: End { address: Some([10, 32, 1, 1].into()), port: Some(port), name: None },
+            answered: rate > 0.0,
+            bytes_per_second: [rate, 0.0],
+            ..Flow::default()
+        }
+    }
+
+    #[test]
+    fn a_flow_is_listed_once_by_the_node_that_knows_most() {
+        let refused = Flow { refused: Some(Refusal::default()), ..flow("n2", 22, 0.0) };
+        let merged = merge(vec![
+            flow("n2", 80, 5.0),
+            flow("n1", 80, 5.0),
+            flow("n1", 22, 0.0),
+            flow("n2", 81, 9.0),
+            flow("n1", 23, 0.0),
+            refused,
+        ]);
+        let seen: Vec<_> = merged.iter().map(|it| (&*it.node, it.to.port.unwrap())).collect();
+        assert_eq!(seen, [("n2", 22), ("n2", 81), ("n1", 80), ("n1", 23)]);
+    }
+}

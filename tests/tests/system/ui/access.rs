@@ -1,0 +1,74 @@
+//! Who may see what.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+
+use anyhow::ensure;
+use weft_tests::browser::Browser;
+use weft_tests::{Cluster, PATIENCE, Result, wait_until};
+
+use super::{Ui, get};
+
+const STATUS: &str = "127.0.0.1:6790";
+const PATHS: [&str; 5] =
+    ["/ui", "/v1/network", "/v1/explain?reason=PeerDead", "/v1/node?name=n1", "/v1/flows"];
+
+#[test]
+fn the_status_address_shows_only_what_it_is_told_to() -> Result {
+    let cluster = Cluster::builder()
+        .env("STATUS_ADDR", STATUS)
+        .node_env(2, "STATUS_UI", "nodes")
+        .node_env(3, "STATUS_UI", "all")
+        .start()?;
+    let status: SocketAddr = STATUS.parse()?;
+    let codes = |node: usize, address| -> Result<Vec<u16>> {
+        let netns = cluster.node(node).netns();
+        wait_until("the port", PATIENCE, || get(&netns, address, "/metrics").map(|_| true))?;
+        PATHS.iter().map(|path| Ok(get(&netns, address, path)?.code)).collect()
+    };
+    assert_eq!(codes(1, status)?, [403; 5]);
+    assert_eq!(codes(2, status)?, [200, 200, 200, 403, 403]);
+    assert_eq!(codes(3, status)?, [200; 5]);
+    // A local process without the token, and the port of the metrics.
+    assert_eq!(codes(3, "127.0.0.1:6784".parse()?)?, [200, 200, 200, 403, 403]);
+    assert_eq!(codes(3, "127.0.0.1:6782".parse()?)?, [404; 5]);
+    ensure!(!get(&cluster.node(3).netns(), status, "/metrics")?.text().contains("weft_flow_"));
+
+    // A page of another site, whose name leads here.
+    let mut stream = cluster.node(3).netns().run(|| TcpStream::connect(status))??;
+    stream
+        .write_all(b"GET /v1/flows HTTP/1.1\r\nHost: other.example\r\nConnection: close\r\n\r\n")?;
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer)?;
+    ensure!(answer.starts_with("HTTP/1.1 403"), "{answer}");
+
+    let mut page = Browser::start(&cluster.node(2).netns())?;
+    page.open(&format!("http://{STATUS}/ui"))?;
+    page.click("[aria-label=Nodes] a", "n1")?;
+    page.wait_text("section", &["Pods", "not shown here (STATUS_UI=nodes)"])?;
+    page.wait_text("[aria-label=Paths] tr", &["n1 n2"]).map(drop)
+}
+
+#[test]
+fn the_command_passes_on_only_the_pages_requests_and_ends_with_its_input() -> Result {
+    let cluster = Cluster::builder().nodes(1).start()?;
+    let mut ui = Ui::start(cluster.node(1))?;
+    for path in PATHS {
+        assert_eq!(ui.get(path)?.code, 200, "{path}");
+        assert_eq!(get(&ui.netns, ui.place()?.0, path)?.code, 404, "{path} without the key");
+    }
+    ensure!(ui.get("/ui")?.head.contains("default-src 'none'"));
+    for (path, code, words) in [
+        ("/v1/config", 404, "agent ui"),
+        ("/v1/node?name=n9", 404, "no node `n9`"),
+        ("/v1/flows?limit=0", 400, "limit:"),
+    ] {
+        let answer = ui.get(path)?;
+        ensure!(answer.code == code && answer.text().contains(words), "{path}: {}", answer.text());
+    }
+    drop(ui.process.stdin.take());
+    wait_until("its end", PATIENCE, || {
+        Ok(ui.process.try_wait()?.is_some_and(|end| end.success()))
+    })?;
+    Ok(())
+}

@@ -1,0 +1,144 @@
+//! The page with 5,000 nodes, whose records are made up.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use ipnet::IpNet;
+use weft_proto::api::network::{AddressUse, Finding, Network, NetworkNode, Path, PathState};
+use weft_proto::api::{Condition, Health, Reason};
+use weft_tests::browser::Browser;
+use weft_tests::{Cluster, Result};
+
+const NODES: u32 = 5000;
+/// As an agent among so many.
+const ROUND: Duration = Duration::from_secs(5);
+
+fn made_up() -> Result<Network> {
+    let mut nodes = Vec::new();
+    for n in 0..NODES {
+        let block = IpNet::new(Ipv4Addr::from(0x0a20_0000 + n * 128).into(), 25)?;
+        let mut node = NetworkNode {
+            name: format!("worker-{n}"),
+            health: Some(Health::Ok),
+            blocks: vec![block],
+            addresses: 128,
+            leases: u64::from(n * 7 % 110),
+            ..NetworkNode::default()
+        };
+        if n % 997 == 500 {
+            (node.health, node.silent) = (Some(Health::Degraded), true);
+            node.reasons = vec![Reason::AgentSilent];
+        } else if n % 211 == 100 {
+            (node.health, node.reasons) = (Some(Health::Degraded), vec![Reason::DataPath]);
+            let to = "worker-2560".to_owned();
+            node.paths = vec![Path { to, state: PathState::Failing, ..Path::default() }];
+        }
+        nodes.push(node);
+    }
+    nodes.sort_by_key(|node| (std::cmp::Reverse(node.health), !node.silent));
+    let finding = |reason: Reason| {
+        let having: Vec<_> = nodes.iter().filter(|node| node.reasons.contains(&reason)).collect();
+        let condition = Condition::new(Health::Degraded, reason.clone(), "made up", "");
+        let examples =
+            having.iter().take(5).map(|it| (it.name.clone(), condition.clone())).collect();
+        Finding { health: Health::Degraded, reason, count: having.len(), examples }
+    };
+    Ok(Network {
+        seen_from: "worker-0".to_owned(),
+        health: Health::Degraded,
+        findings: [Reason::AgentSilent, Reason::DataPath].map(finding).into(),
+        addresses: AddressUse {
+            ranges: vec!["10.32.0.0/12".parse()?],
+            usable: (1 << 20) - 2,
+            leases: nodes.iter().map(|node| node.leases).sum(),
+            ..AddressUse::default()
+        },
+        nodes,
+        ..Network::default()
+    })
+}
+
+fn answer(stream: &TcpStream, network: &str) -> Result {
+    let head: Vec<_> = BufReader::new(stream)
+        .lines()
+        .map_while(std::io::Result::ok)
+        .take_while(|it| !it.is_empty())
+        .collect();
+    let path = head.first().and_then(|line| line.split(' ').nth(1)).context("no request")?;
+    let (html, policy) = weft_agent::ui::page::page();
+    let (code, kind, body) = match path {
+        "/ui" => (200, "text/html", html.as_str()),
+        _ if path.starts_with("/v1/network") => (200, "application/json", network),
+        _ => (404, "text/plain", "not made up"),
+    };
+    if path.contains("after=") {
+        std::thread::sleep(ROUND);
+    }
+    let head =
+        format!("HTTP/1.0 {code} \r\nContent-Type: {kind}\r\nContent-Security-Policy: {policy}");
+    Ok((&mut &*stream).write_all(format!("{head}\r\n\r\n{body}").as_bytes())?)
+}
+
+/// The page in a browser, and the namespace of both.
+pub(super) fn open() -> Result<(Browser, Cluster)> {
+    let cluster = Cluster::builder().nodes(1).stopped().start()?;
+    let netns = cluster.node(1).netns();
+    let listener = netns.run(|| TcpListener::bind("127.0.0.1:0"))??;
+    let url = format!("http://{}/ui", listener.local_addr()?);
+    let network: Arc<str> = serde_json::to_string(&made_up()?)?.into();
+    std::thread::spawn(move || {
+        for stream in listener.incoming().map_while(std::io::Result::ok) {
+            let network = Arc::clone(&network);
+            std::thread::spawn(move || answer(&stream, &network));
+        }
+    });
+    let mut page = Browser::start(&netns)?;
+    page.open(&url)?;
+    page.wait_text("#summary", &["5,000 nodes", "5 silent", "24 paths failing"])?;
+    Ok((page, cluster))
+}
+
+#[test]
+fn five_thousand_nodes_stay_readable() -> Result {
+    const FRAMES: u32 = 90;
+    const PIXELS: &str =
+        "new Promise(done => requestAnimationFrame(() => done(canvas.toDataURL())))";
+    let (mut page, _cluster) = open()?;
+    let whole = page.eval(PIXELS)?;
+    let first = page.eval("performance.getEntriesByName('drawn')[0].startTime")?;
+    println!("first picture after {:.0} ms", first.as_f64().context("nothing was drawn")?);
+    page.wait_text("[aria-label=Nodes] tbody tr:first-child", &["worker-500 ✕ silent"])?;
+
+    // A little zoom is the most work: nearly all nodes are drawn anew in each frame.
+    page.click("#zoom-in", "+")?;
+    let zoomed = page.eval(PIXELS)?;
+    page.mouse("mousePressed", (500.0, 300.0))?;
+    page.mouse("mouseMoved", (560.0, 320.0))?;
+    page.mouse("mouseReleased", (560.0, 320.0))?;
+    ensure!(whole != zoomed && zoomed != page.eval(PIXELS)?, "the map zooms and moves");
+    let start = Instant::now();
+    page.eval(&format!(
+        "(async () => {{ for (let n = 0; n < {FRAMES}; n++) {{
+            canvas.dispatchEvent(new PointerEvent('pointermove', {{ buttons: 1, movementX: n % 20 < 10 ? 5 : -5 }}));
+            await new Promise(requestAnimationFrame);
+        }} }})()"
+    ))?;
+    println!(
+        "it moves at {:.0} frames a second",
+        f64::from(FRAMES) / start.elapsed().as_secs_f64()
+    );
+    page.click_at((500.0, 300.0))?;
+    page.wait_text("h2", &["Node worker-"])?;
+
+    page.click("nav a", "Matrix")?;
+    page.wait_text("main", &["32 of 5,000"])?;
+    assert_eq!(page.texts(".matrix td .failing")?.len(), 24);
+    page.click("nav a", "Conditions")?;
+    page.wait_text("article", &["DataPath", "and 19 more"])?;
+    page.click("nav a", "Addresses")?;
+    page.search("worker-4999")?;
+    page.wait_text("[aria-label=Owners] tr", &["worker-4999", "10.41.195.128/25"]).map(drop)
+}

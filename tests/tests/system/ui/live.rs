@@ -1,0 +1,117 @@
+//! What happens in a cluster shows on the page, without a reload.
+
+use anyhow::ensure;
+use serde_json::json;
+use weft_tests::{Cluster, PATIENCE, Result, wait_until};
+
+use super::{Ui, intrude, query_database, shop};
+use crate::datapath::wait_well;
+use crate::detours::{cut, wait_detour};
+
+const FAULTS: &str = "[aria-label=Paths] tr";
+const FLOWS: &str = "[aria-label=Flows] tr";
+/// From n1 to n2.
+const CELL: &str = ".matrix tbody tr:nth-child(1) td:nth-child(3)";
+
+#[test]
+fn a_tunnel_fails_and_a_node_dies() -> Result {
+    let mut cluster = Cluster::builder().nodes(4).start()?;
+    cluster.add_pods(1)?;
+    wait_well(&cluster, &[1, 2, 3, 4], false)?;
+    // Asked on a node that has no part in it.
+    let ui = Ui::start(cluster.node(3))?;
+    let mut page = ui.browser()?;
+    page.wait_text("#summary", &["4 nodes", "seen from n3"])?;
+    page.click("nav a", "Matrix")?;
+    page.wait_text(CELL, &["OK", " ms, 0 % lost"])?;
+
+    cut(&cluster, &[(1, 2, "udp dport 6784")])?;
+    let seen =
+        wait_until("the cell to change", PATIENCE, || Ok(!page.texts(CELL)?[0].contains("OK")))?;
+    let failing = seen + page.wait_text(CELL, &["✕ failing"])?;
+    println!("a tunnel fails: loss after {seen:.1?}, `failing` after {failing:.1?}");
+    let via = format!("via n{}", wait_detour(&cluster, 1, 2)?);
+    println!("a detour: {:.1?}", page.wait_text(CELL, &[&via])?);
+    page.click("nav a", "Map")?;
+    page.wait_text(FAULTS, &["n1 n2", &via])?;
+
+    cluster.node_mut(4).kill9()?;
+    println!("a node dies: {:.1?}", page.wait_text("[aria-label=Nodes] tr", &["n4 ✕ silent"])?);
+    page.click("nav a", "Conditions")?;
+    page.wait_text("article:first-of-type", &["AgentSilent", "n4", "To do:"])?;
+    page.click("summary", "What it means")?;
+    page.wait_text("details[open] pre", &["agent"])?;
+    // It stays open while the page goes on.
+    page.wait_text("article", &["note Detour"])?;
+    cluster.node_mut(4).start()?;
+    wait_until("n4 to be back", PATIENCE, || Ok(!page.texts("#summary")?[0].contains("silent")))?;
+
+    // The page says when it has no news, and goes on by itself.
+    cluster.node_mut(3).kill9()?;
+    page.wait_text("#trouble", &["No news", "does not answer"])?;
+    cluster.node_mut(3).start()?;
+    wait_until("news", PATIENCE, || Ok(page.texts("#trouble")? == [""])).map(drop)
+}
+
+#[test]
+fn a_policy_refuses() -> Result {
+    let lab = shop(|builder| builder)?;
+    let stream = query_database(&lab)?;
+    let ui = Ui::start(lab.cluster.node(1))?;
+    let mut page = ui.browser()?;
+    page.click("nav a", "Flows")?;
+    page.wait_text(FLOWS, &["shop/web", "shop/db", "5432/tcp", "shop/postgres", "1 open", "kB/s"])?;
+    intrude(&lab)?;
+    let refusal = ["test/curl", "shop/db", "refused", "NetworkPolicy shop/only-web"];
+    println!("a policy refuses: {:.1?}", page.wait_text(FLOWS, &refusal)?);
+
+    page.click("[aria-label=Flows] a", "n2")?;
+    page.wait_text("[aria-label=Pods] tr", &["shop/db", "isolated", "refused", "shop/only-web"])?;
+    page.wait_text(FLOWS, &refusal)?;
+    page.click("nav a", "Flows")?;
+    page.search("shop/we")?;
+    wait_until("only the flow of that pod", PATIENCE, || {
+        let rows = page.texts("[aria-label=Flows] tbody tr")?;
+        Ok(rows.len() == 1 && rows[0].contains("shop/web"))
+    })?;
+
+    // The runtime passes on whatever name it is given.
+    let markup = "<img/src=x><b>bold</b>";
+    lab.attach("test", markup, 3, "")?;
+    page.open(&format!("{}#node/n3", ui.url))?;
+    page.wait_text("[aria-label=Pods] tr", &[markup])?;
+    ensure!(page.texts("main img, main td b")?.is_empty());
+    stream.stop().map(drop)
+}
+
+#[test]
+fn a_range_fills_up_on_a_phone_and_by_keyboard() -> Result {
+    let cluster = Cluster::builder().nodes(2).range("10.32.1.0/29").start()?;
+    let ui = Ui::start(cluster.node(1))?;
+    let mut page = ui.browser()?;
+    page.screen(360, 700, "dark")?;
+    // Past the button for a pause, to the third view.
+    ["Tab", "Tab", "Tab", "Tab", "Enter"].into_iter().try_for_each(|key| page.press(key))?;
+    page.wait_text("main", &["10.32.1.0/29", "2 of 6 addresses in use"])?;
+    let _pods = (0..4).map(|_| cluster.node(2).add_pod()).collect::<Result<Vec<_>>>()?;
+    println!(
+        "a range fills up: {:.1?}",
+        page.wait_text("main", &["6 of 6 addresses in use ■ full"])?
+    );
+    page.wait_text("[aria-label=Owners] tr", &["n2 5 of", "10.32.1."])?;
+    ["Tab", "Enter"].into_iter().try_for_each(|key| page.press(key))?;
+    page.wait_text("article", &["AddressesLow", "agent grow"])?;
+
+    for view in ["conditions", "matrix", "addresses", "flows", "node/n2", "map"] {
+        page.open(&format!("{}#{view}", ui.url))?;
+        wait_until(view, PATIENCE, || Ok(!page.texts("#view")?[0].contains("Asking…")))?;
+        let width = page.eval("document.documentElement.scrollWidth")?;
+        ensure!(width.as_u64() <= Some(360), "{view} is {width} pixels wide");
+    }
+    wait_until("the map to have the focus", PATIENCE, || {
+        page.press("Tab")?;
+        Ok(page.eval("document.activeElement.id")? == json!("canvas"))
+    })?;
+    ["ArrowRight", "ArrowRight", "Enter"].into_iter().try_for_each(|key| page.press(key))?;
+    page.wait_text("h2", &["Node n2"]).map(drop)
+}

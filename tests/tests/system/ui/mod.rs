@@ -1,0 +1,123 @@
+//! The page in a browser, and `agent flows`.
+
+mod access;
+mod costs;
+mod flows;
+mod large;
+mod live;
+mod pictures;
+
+use std::io::{BufRead, BufReader};
+use std::net::SocketAddr;
+use std::process::{Child, Command, Stdio};
+
+use anyhow::Context;
+use serde_json::json;
+use weft_lab::http::{self, Response};
+use weft_lab::netns::Netns;
+use weft_tests::apiserver::objects;
+use weft_tests::browser::Browser;
+use weft_tests::cluster::Builder;
+use weft_tests::policy_lab::PolicyLab;
+use weft_tests::stream::Steady;
+use weft_tests::{Node, Result, binaries};
+
+/// `agent ui` on a node. It ends on drop.
+struct Ui {
+    process: Child,
+    netns: Netns,
+    url: String,
+}
+
+impl Ui {
+    fn start(node: &Node) -> Result<Self> {
+        let mut command = Command::new(binaries::agent()?);
+        command.args(["ui", "--until-eof"]).env("RUN_DIR", node.spec().run_dir());
+        let netns = node.netns();
+        let process =
+            netns.run(|| command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn())??;
+        let mut ui = Self { process, netns, url: String::new() };
+        let mut lines = BufReader::new(ui.process.stdout.take().context("no pipe")?).lines();
+        ui.url = lines.next().context("`agent ui` has printed no address")??;
+        Ok(ui)
+    }
+
+    /// A browser that shows the page.
+    fn browser(&self) -> Result<Browser> {
+        let mut browser = Browser::start(&self.netns)?;
+        browser.open(&self.url)?;
+        browser.wait_text("#summary", &["seen from"])?;
+        Ok(browser)
+    }
+
+    /// Where it listens, and its key.
+    fn place(&self) -> Result<(SocketAddr, &str)> {
+        let parts: Vec<_> = self.url.split('/').collect();
+        Ok((parts.get(2).context("no address")?.parse()?, parts.get(3).context("no key")?))
+    }
+
+    /// What the page would get.
+    fn get(&self, path: &str) -> Result<Response> {
+        let (address, key) = self.place()?;
+        get(&self.netns, address, &format!("/{key}{path}"))
+    }
+}
+
+impl Drop for Ui {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+/// Without the token.
+fn get(netns: &Netns, address: SocketAddr, path: &str) -> Result<Response> {
+    netns.run(|| http::request(address, "GET", path, None, b""))?
+}
+
+const SERVICE: &str = "10.96.0.10:5432";
+
+/// `shop/web` on n1, `shop/db` on n2, which lets in nobody else, and `test/curl` on n3. On n1 the
+/// service `shop/postgres` leads to the database.
+fn shop(change: impl FnOnce(Builder) -> Builder) -> Result<PolicyLab> {
+    let mut lab = PolicyLab::start(change)?;
+    for (namespace, name, node) in [("shop", "web", 1), ("shop", "db", 2), ("test", "curl", 3)] {
+        lab.api.put(&objects::namespace(namespace, &[]))?;
+        lab.add(namespace, name, node, &[("app", name)])?;
+    }
+    let app = |name: &str| json!({ "matchLabels": { "app": name } });
+    let spec = json!({ "podSelector": app("db"), "ingress": [{ "from": [{ "podSelector": app("web") }] }] });
+    lab.api.put(&objects::network_policy("shop", "only-web", spec))?;
+    let service: SocketAddr = SERVICE.parse()?;
+    lab.api.put(&json!({
+        "apiVersion": "v1", "kind": "Service",
+        "metadata": { "namespace": "shop", "name": "postgres" },
+        "spec": { "clusterIP": service.ip(), "ports": [{ "port": service.port() }] },
+    }))?;
+    let rule = format!("ip daddr {} dnat to {}", service.ip(), lab.pods["shop/db"].address);
+    let chain = format!("chain services {{ type nat hook prerouting priority -100; {rule}; }}");
+    lab.cluster.node(1).exec(&["nft", &format!("table ip proxy {{ {chain}; }}")])?;
+    lab.converge()?;
+    Ok(lab)
+}
+
+fn netns_of(lab: &PolicyLab, pod: &str) -> Netns {
+    Netns::named(&lab.pods[pod].plan.netns)
+}
+
+/// `shop/web` talks to the service.
+fn query_database(lab: &PolicyLab) -> Result<Steady> {
+    let (web, db) = (netns_of(lab, "shop/web"), netns_of(lab, "shop/db"));
+    let service: SocketAddr = SERVICE.parse()?;
+    Steady::start_via(&web, &db, (lab.pods["shop/db"].address, service.port()).into(), service)
+}
+
+/// `test/curl` tries the database once, which policy refuses.
+fn intrude(lab: &PolicyLab) -> Result {
+    let to = SocketAddr::new(lab.pods["shop/db"].address, 5432);
+    let briefly = std::time::Duration::from_millis(100);
+    let tried =
+        netns_of(lab, "test/curl").run(|| std::net::TcpStream::connect_timeout(&to, briefly))?;
+    anyhow::ensure!(tried.is_err(), "it was let in");
+    Ok(())
+}
