@@ -119,12 +119,14 @@ function summarise(network) {
   const unasked = nodes.filter((node) => !node.health).length;
   const paths = nodes.flatMap((node) => node.paths ?? []);
   const failing = paths.filter((path) => path.state === "failing").length;
+  const clear = paths.filter((path) => path.encrypted === false).length;
   const troubles = findings.filter((finding) => finding.health !== "ok").length;
   const parts = [
     counted(nodes.length, "node"),
     silent && `${silent} silent`,
     unasked && `${unasked} not asked yet`,
     failing && `${counted(failing, "path")} failing`,
+    clear && `${counted(clear, "path")} not encrypted`,
     troubles && counted(troubles, "condition"),
     `seen from ${seen_from}`,
   ];

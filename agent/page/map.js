@@ -262,7 +262,9 @@ export class NetworkMap {
     const labels = [];
     for (const [state, fill] of Object.entries(FILLS)) {
       const quiet = state === "ok" || state === "unknown";
-      const r = quiet ? Math.min(room * 0.2, 10) : Math.min(Math.max(room * 0.25, 5), 11);
+      const r = quiet
+        ? Math.min(room * (this.ring ? 0.2 : 0.13), 10)
+        : Math.min(Math.max(room * 0.25, 5), 11);
       const ink = colour(fill);
       Object.assign(pen, { fillStyle: ink, strokeStyle: ink, lineWidth: quiet ? 1 : r / 2 });
       for (const place of this.places) {
@@ -295,13 +297,18 @@ export class NetworkMap {
 function drawShape(pen, state, x, y, r) {
   // So small, a square looks like a circle, and costs a fraction of it.
   if (state === "unknown" && r < 4) return pen.fillRect(x - 0.5, y - 0.5, 1, 1);
-  if (state === "broken" || r < 4) return pen.fillRect(x - r, y - r, 2 * r, 2 * r);
+  if (r < 4) return pen.fillRect(x - r, y - r, 2 * r, 2 * r);
   pen.beginPath();
   if (state === "silent") {
     for (const side of [-r, r]) {
       pen.moveTo(x - side, y - r);
       pen.lineTo(x + side, y + r);
     }
+  } else if (state === "broken") {
+    pen.moveTo(x, y - r * 1.4);
+    pen.lineTo(x + r * 1.4, y);
+    pen.lineTo(x, y + r * 1.4);
+    pen.lineTo(x - r * 1.4, y);
   } else if (state === "degraded") {
     pen.moveTo(x, y - r);
     pen.lineTo(x + r * 1.15, y + r);

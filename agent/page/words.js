@@ -6,7 +6,7 @@ import { h } from "./dom.js";
 export const SIGNS = {
   ok: "●",
   degraded: "▲",
-  broken: "■",
+  broken: "◆",
   silent: "✕",
   unknown: "○",
   lossy: "▲",

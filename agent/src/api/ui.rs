@@ -36,7 +36,7 @@ async fn handle(State(api): State<Arc<Api>>, request: Request) -> Response {
     let uri = request.uri().clone();
     let (path, raw) = (uri.path(), uri.query());
     let Some(observer) = api.backend.observer() else {
-        let why = "the agent is starting; `agent status` says what it waits for";
+        let why = "the agent is not at work yet; `agent status` says what it waits for";
         return error_for(path, StatusCode::SERVICE_UNAVAILABLE, "not_ready", why);
     };
     if let Err(why) = permit(&api, observer.exposure(), &request) {

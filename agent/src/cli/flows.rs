@@ -14,7 +14,7 @@ use crate::status::flows::render;
 pub(super) struct FlowsArgs {
     /// Only flows of these pods: how NAME or NAMESPACE/NAME begins, or an address
     pod: Option<String>,
-    /// Of all nodes, in clusters of up to 128
+    /// Of all nodes, in clusters of up to 64
     #[arg(short, long)]
     all: bool,
     /// Of this node instead of the one that is asked

@@ -13,8 +13,8 @@ use crate::daemon::App;
 use crate::nodes::ask::others;
 use crate::ui::questions::{Question, ask_one, find};
 
-/// Each node that is asked reads its whole table.
-const MOST_NODES: usize = 128;
+/// Each node that is asked takes a connection, and reads its whole table.
+const MOST_NODES: usize = 64;
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// Asks the nodes. Of several, one that does not answer is named in a note.

@@ -115,7 +115,7 @@ async fn name_services(app: &App, flows: &mut Flows, nodes: &Pods) {
         match app.health.watching.flows.names.services.get("", list).await {
             Ok(listed) => services = listed,
             Err(why) => {
-                flows.notes.push(format!("services have no names: cannot list them: {why}"))
+                flows.notes.push(format!("services have no names: cannot list them: {why}"));
             }
         }
     }

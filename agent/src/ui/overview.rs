@@ -33,7 +33,7 @@ pub(super) fn overview(
         let mut paths = report.map(|report| report.paths.clone()).unwrap_or_default();
         // It is the agent that answers probes: the path to a silent one may well work.
         paths.retain(|path| !silent.contains(path.to.as_str()));
-        // An older version answers, but without a number. A node has at least its own address.
+        // 0 is "not told": a node has at least its own address.
         let told = report.map(|report| report.leases).filter(|leases| *leases > 0);
         let node = NetworkNode {
             name: name.clone(),

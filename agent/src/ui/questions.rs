@@ -118,7 +118,7 @@ pub(crate) async fn ask_one<T: DeserializeOwned>(
     match call(app, node, question, patience).await {
         Ok(json) => serde_json::from_slice(&json).map_err(|error| format!("bad answer: {error}")),
         Err(NoAnswer::OlderVersion) => {
-            Err("its version of weft cannot be asked for this".to_owned())
+            Err("its agent is of an older version, or not at work yet".to_owned())
         }
         Err(NoAnswer::Failed(why)) => Err(why),
     }

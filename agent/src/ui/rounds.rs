@@ -11,20 +11,23 @@ use weft_host::machine::now_ms;
 use weft_mesh::net::PeerNet;
 use weft_proto::api::Health;
 use weft_proto::api::network::NodeReport;
+use weft_proto::frame::Frame;
 use weft_proto::id::NodeId;
+use weft_proto::wire::v1::{Summary, SummaryAsk};
 
 use super::demand::Demand;
 use super::overview::{Reports, overview};
 use super::questions::{Question, call};
 use super::{Document, document};
 use crate::daemon::App;
-use crate::nodes::ask::{NoAnswer, others};
+use crate::nodes::ask::{NoAnswer, others, read_json};
 use crate::nodes::cluster_status::unanswered;
 
 /// Up to so many nodes, all are asked in every round, for all their paths.
 pub(super) const SMALL: usize = 32;
-/// In larger clusters so many are asked each second: each may need a handshake.
-const PER_SECOND: usize = 16;
+/// In larger clusters so many are asked each second. Each may take a connection for 20 s, and of the
+/// usual `CONN_LIMIT` enough must be left for flows and for the agent's own work.
+const PER_SECOND: usize = 4;
 /// A round takes one more second for so many nodes, because its document grows with them.
 const NODES_PER_SECOND: usize = 1000;
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -65,7 +68,8 @@ pub(super) async fn run(app: &App) {
             let mut nodes = others(app);
             nodes.insert(app.me, app.config.node_name.clone());
             let seconds = nodes.len().div_ceil(NODES_PER_SECOND);
-            ask(app, &nodes, &mut reports, &mut turns, seconds * PER_SECOND).await;
+            let budget = if reports.is_empty() { SMALL } else { seconds * PER_SECOND };
+            ask(app, &nodes, &mut reports, &mut turns, budget).await;
             let mut network =
                 overview(&app.build_status(), &app.consensus.ledger(), &nodes, &reports);
             // By the clock, so that it is another one after a restart, too.
@@ -101,16 +105,15 @@ async fn ask(
     // This node costs no call, nor does a dead one.
     let mut asked: BTreeSet<NodeId> = chosen;
     asked.extend(dead.into_iter().chain([app.me]));
-    let answers = join_all(asked.iter().map(|node| call(app, *node, &question, PATIENCE))).await;
+    let answers = join_all(asked.iter().map(|node| report_of(app, *node, &question))).await;
     for (node, answer) in asked.into_iter().zip(answers) {
         let name = nodes[&node].clone();
-        let read = answer.and_then(|json| {
-            serde_json::from_slice(&json).map_err(|error| NoAnswer::Failed(error.to_string()))
-        });
-        let report = match read {
+        let report = match answer {
             Ok(NodeReport { mut summary, leases, paths, .. }) => {
                 // The name by which the cluster knows it counts.
                 (summary.name, summary.answers) = (name, true);
+                // Between two turns, gossip has the newer number.
+                let leases = if question == Question::Paths { leases } else { 0 };
                 NodeReport { summary, leases, paths, ..NodeReport::default() }
             }
             Err(why) => {
@@ -119,6 +122,20 @@ async fn ask(
             }
         };
         reports.insert(node, report);
+    }
+}
+
+async fn report_of(app: &App, node: NodeId, question: &Question) -> Result<NodeReport, NoAnswer> {
+    let failed = |error: &dyn std::error::Error| NoAnswer::Failed(error.to_string());
+    match call(app, node, question, PATIENCE).await {
+        // The version before, and an agent that waits for a takeover, still tell their conditions.
+        Err(NoAnswer::OlderVersion) => {
+            let asked = Frame::new(&SummaryAsk).map_err(|error| failed(&error))?;
+            let answer = app.mesh.call(node, asked, PATIENCE).await;
+            let summary = read_json(answer, |summary: Summary| summary.json)?;
+            Ok(NodeReport { summary, ..NodeReport::default() })
+        }
+        answer => serde_json::from_slice(&answer?).map_err(|error| failed(&error)),
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use weft_proto::api::network::Network;
 use weft_tests::stats::ticks;
-use weft_tests::{Cluster, Result};
+use weft_tests::{Cluster, PATIENCE, Result, wait_until};
 
 use super::{Ui, flows};
 
@@ -36,7 +36,38 @@ fn measure(what: &str, cluster: &Cluster, viewers: &[&(dyn Fn() -> Result + Sync
     })?;
     let seconds = start.elapsed().as_secs_f64();
     let used = all()?.into_iter().zip(before).map(|(now, before)| (now - before) as f64 / seconds);
-    println!("{what}: {:.2?} % of a processor", used.collect::<Vec<_>>());
+    let used: Vec<f64> = used.collect();
+    let most = used[1..].iter().copied().reduce(f64::max);
+    let others =
+        most.map(|most| format!(", at most {most:.2} % on the others")).unwrap_or_default();
+    println!("{what}: {:.2} % of a processor on n1{others}", used[0]);
+    Ok(())
+}
+
+/// The requests of the page, at its pace.
+fn look_at_map(ui: &Ui) -> Result {
+    let next =
+        |round, _| Ok(ui.get(&format!("/v1/network?after={round}"))?.json::<Network>()?.round);
+    (0..5).try_fold(0, next).map(drop)
+}
+
+#[test]
+#[ignore = "a measurement: make bench-ui"]
+fn of_the_page_where_nodes_take_turns() -> Result {
+    let mut cluster = Cluster::builder().nodes(40).peers(3).start()?;
+    cluster.wait_one_ledger()?;
+    measure("40 nodes, nobody looks", &cluster, &[])?;
+    let ui = Ui::start(cluster.node(1))?;
+    measure("40 nodes, somebody looks on n1", &cluster, &[&|| look_at_map(&ui)])?;
+    let network: Network = ui.get("/v1/network")?.json()?;
+    let heard = network.nodes.iter().filter(|node| node.health.is_some() && !node.silent).count();
+    ensure!(!network.complete && heard == 40, "{network:?}");
+    cluster.node_mut(40).kill9()?;
+    let took = wait_until("n40 to be silent", PATIENCE, || {
+        let nodes = ui.get("/v1/network")?.json::<Network>()?.nodes;
+        Ok(nodes.iter().any(|node| node.silent && node.name == "n40"))
+    })?;
+    println!("one of 40 nodes dies: {took:.1?}");
     Ok(())
 }
 
@@ -47,15 +78,7 @@ fn of_the_page() -> Result {
     cluster.wait_one_ledger()?;
     cluster.assert_reachable(&cluster.add_pods(2)?)?;
     let ui = Ui::start(cluster.node(1))?;
-    // The requests of the page, at its pace.
-    let map = || {
-        let round = ui.get("/v1/network")?.json::<Network>()?.round;
-        (0..3)
-            .try_fold(round, |round, _| {
-                Ok(ui.get(&format!("/v1/network?after={round}"))?.json::<Network>()?.round)
-            })
-            .map(drop)
-    };
+    let map = || look_at_map(&ui);
     let poll = |path: &str| {
         ensure!(ui.get(path)?.code == 200, "{path}");
         std::thread::sleep(SECOND);

@@ -34,7 +34,8 @@ fn made_up() -> Result<Network> {
         } else if n % 211 == 100 {
             (node.health, node.reasons) = (Some(Health::Degraded), vec![Reason::DataPath]);
             let to = "worker-2560".to_owned();
-            node.paths = vec![Path { to, state: PathState::Failing, ..Path::default() }];
+            let (state, encrypted) = (PathState::Failing, Some(n != 100));
+            node.paths = vec![Path { to, state, encrypted, ..Path::default() }];
         }
         nodes.push(node);
     }
@@ -111,6 +112,8 @@ fn five_thousand_nodes_stay_readable() -> Result {
     let first = page.eval("performance.getEntriesByName('drawn')[0].startTime")?;
     println!("first picture after {:.0} ms", first.as_f64().context("nothing was drawn")?);
     page.wait_text("[aria-label=Nodes] tbody tr:first-child", &["worker-500 ✕ silent"])?;
+    page.wait_text("#summary", &["1 path not encrypted"])?;
+    page.wait_text("[aria-label=Paths] tr", &["worker-100 worker-2560 ✕ failing not encrypted"])?;
 
     // A little zoom is the most work: nearly all nodes are drawn anew in each frame.
     page.click("#zoom-in", "+")?;

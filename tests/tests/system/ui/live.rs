@@ -2,6 +2,9 @@
 
 use anyhow::ensure;
 use serde_json::json;
+use weft_proto::api::flows::Flows;
+use weft_proto::api::network::Network;
+use weft_tests::old_network::{self, OldNetwork};
 use weft_tests::{Cluster, PATIENCE, Result, wait_until};
 
 use super::{Ui, intrude, query_database, shop};
@@ -96,7 +99,7 @@ fn a_range_fills_up_on_a_phone_and_by_keyboard() -> Result {
     let _pods = (0..4).map(|_| cluster.node(2).add_pod()).collect::<Result<Vec<_>>>()?;
     println!(
         "a range fills up: {:.1?}",
-        page.wait_text("main", &["6 of 6 addresses in use ■ full"])?
+        page.wait_text("main", &["6 of 6 addresses in use ◆ full"])?
     );
     page.wait_text("[aria-label=Owners] tr", &["n2 5 of", "10.32.1."])?;
     ["Tab", "Enter"].into_iter().try_for_each(|key| page.press(key))?;
@@ -114,4 +117,29 @@ fn a_range_fills_up_on_a_phone_and_by_keyboard() -> Result {
     })?;
     ["ArrowRight", "ArrowRight", "Enter"].into_iter().try_for_each(|key| page.press(key))?;
     page.wait_text("h2", &["Node n2"]).map(drop)
+}
+
+/// It does not know the page's questions, as the version before does not.
+#[test]
+fn a_node_that_waits_for_a_takeover_shows_its_conditions() -> Result {
+    let network = OldNetwork::Flannel;
+    let builder = Cluster::builder().nodes(2).range(network.range()).kubernetes();
+    let mut cluster =
+        builder.node_env(1, "TAKEOVER", "on").node_env(2, "TAKEOVER", "wait").stopped().start()?;
+    let _old = old_network::wire(&mut cluster, network, 1)?;
+    (1..=2).try_for_each(|number| cluster.node_mut(number).start())?;
+    cluster.node_mut(1).wait_ready(PATIENCE)?;
+    let ui = Ui::start(cluster.node(1))?;
+    wait_until("what n2 says of itself", PATIENCE, || {
+        let own: Vec<_> =
+            cluster.node(2).status()?.conditions.into_iter().map(|it| it.reason).collect();
+        let nodes = ui.get("/v1/network")?.json::<Network>()?.nodes;
+        let shown =
+            nodes.iter().any(|node| node.name == "n2" && !node.silent && node.reasons == own);
+        ensure!(shown && !own.is_empty(), "{own:?}, but {nodes:?}");
+        Ok(true)
+    })?;
+    let notes = ui.get("/v1/flows?all=true")?.json::<Flows>()?.notes;
+    ensure!(notes.iter().any(|note| note.starts_with("n2: its agent is")), "{notes:?}");
+    Ok(())
 }
