@@ -66,7 +66,7 @@ struct State {
     next_seldom: Option<Instant>,
     /// How often in a row the endpoints were not told.
     untold: u32,
-    proxy: proxy::Heard,
+    proxy: proxy::LastSettings,
     own_node: own_node::Seen,
 }
 
@@ -95,7 +95,7 @@ pub(crate) async fn run(app: Arc<App>) {
         let silent = apiserver_fallback::silent(&app.config.kubernetes, wired.kube.fallback());
         app.condition(Reason::ServiceSilent, silent);
         // It is on this machine, whatever became of the round.
-        let told = state.proxy.hear(proxy::settings().await, Instant::now());
+        let told = state.proxy.update(proxy::settings().await, Instant::now());
         app.condition(Reason::ClusterCidr, judge::hidden(told, app.consensus.ledger().ranges()));
         let stopped = state.proxy.has_stopped();
         app.condition(Reason::KubeProxySilent, stopped.then(apiserver_fallback::proxy_silent));
@@ -168,7 +168,7 @@ async fn round(
     if !wired.by_list {
         settle(look_for_peers(app, wired, state, local).await)?;
     }
-    settle(own_node::look(app, wired, &mut state.own_node, local.ready, local.cluster).await)?;
+    settle(own_node::reconcile(app, wired, &mut state.own_node, local.ready, local.cluster).await)?;
     // The ledger's, which may have grown.
     let ledger = app.consensus.ledger();
     let now = Instant::now();
@@ -222,9 +222,15 @@ impl App {
         }
     }
 
-    /// Where the voters' meshes are.
+    /// Where the voters' meshes are. Nobody reaches one behind NAT: others stand in for it.
     fn voter_contacts(&self) -> Vec<String> {
-        self.contacts(|record| record.raft_id.is_some())
+        let is_voter = |record: &NodeRecord| record.raft_id.is_some();
+        if self.contacts(|record| is_voter(record) && record.is_behind_nat()).is_empty() {
+            return self.contacts(is_voter);
+        }
+        let mut reachable = self.contacts(|record| !record.is_behind_nat());
+        reachable.truncate(contacts::ENOUGH);
+        if reachable.is_empty() { self.contacts(is_voter) } else { reachable }
     }
 
     /// A member of this node's cluster, itself perhaps, lives at one of these places.
@@ -242,7 +248,7 @@ impl App {
             .map(|m| &m.record)
             .filter(|record| of(record))
             // A node may have only the family that comes second here.
-            .flat_map(|r| r.underlay.iter().map(move |ip| contact(*ip, r.mesh_port)))
+            .flat_map(|r| r.real_addresses().map(move |ip| contact(ip, r.mesh_port)))
             .collect();
         contacts.sort_unstable();
         contacts.dedup();
@@ -285,7 +291,7 @@ async fn record(
 ) -> Result<(), KubeError> {
     let kube = &wired.kube;
     let me = Me { name: app.config.node_name.clone(), id: app.me, cluster: local.cluster };
-    let (seen, step) = state.record.look(kube, &me).await?;
+    let (seen, step) = state.record.decide(kube, &me).await?;
     if let Some(record) = seen.as_ref().map(|seen| seen.record.clone()) {
         // What this node is known to be a member of, and what it says to others.
         let confirmed =

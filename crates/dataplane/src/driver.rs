@@ -197,7 +197,7 @@ impl Driver {
         }
         // An earlier life's programs go by notes that this one cannot void: before
         // anything changes.
-        driver.fast.look(&mut driver.sockets.kernel.raw, &driver.seen.observed.links);
+        driver.fast.reconcile(&mut driver.sockets.kernel.raw, &driver.seen.observed.links);
         driver.want();
         driver.report(false);
         Ok(driver)
@@ -444,6 +444,9 @@ impl Driver {
             let stay = self.seen.ports_until.is_some_and(|until| now < until);
             self.seen.port_chains = stay || intent.settling && earlier();
             let own = own_addresses(&self.seen.observed, &intent.own);
+            if intent.ranges.iter().any(|range| range.addr().is_ipv6()) {
+                self.fast.add_ipv6();
+            }
             self.goal.ruleset = ruleset(Wanted {
                 ranges: &intent.ranges,
                 host_ports: self.seen.port_chains,

@@ -19,6 +19,7 @@ pub mod dialling;
 mod handle;
 pub mod identity;
 pub mod membership;
+pub mod nat;
 pub mod net;
 pub mod records;
 pub mod state;
@@ -142,7 +143,7 @@ impl Mesh {
         let mut targets = targets::Targets::default();
         config.targets.iter().for_each(|t| targets.add(t));
         let (swim, swim_inputs) = mpsc::channel(1024);
-        let mut told = duplicate_identity::Told::default();
+        let mut told = duplicate_identity::Verdicts::default();
         if let Some(copied) = config.copied.clone() {
             told.remember(copied, Instant::now());
         }
@@ -218,6 +219,10 @@ impl Mesh {
             spawn(sync::anti_entropy_loop(Arc::clone(&state))),
             spawn(dialer::targets_loop(Arc::clone(&state))),
             spawn(dialer::maintain_loop(Arc::clone(&state))),
+            spawn(transport::relay::send_loop(
+                Arc::clone(&state),
+                state.transport.side_path.to_relay(),
+            )),
             spawn(state::view_loop(Arc::clone(&state))),
         ];
         tracing::info!(node = %me, name = %state.own.name, address = %local, "mesh started");

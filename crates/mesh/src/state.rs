@@ -14,7 +14,7 @@ use weft_proto::wire::v1::{Failure, LedgerHead};
 
 use super::net::{Liveness, Member, MeshView, Service};
 use crate::dialling::targets::Targets;
-use crate::membership::duplicate_identity::{DuplicateIdentity, Holds, Told};
+use crate::membership::duplicate_identity::{DuplicateIdentity, Holds, Verdicts};
 use crate::membership::recent_cluster::RecentClusterMember;
 use crate::membership::swim::Input;
 use crate::records::ledger_heads::LedgerHeadListener;
@@ -134,7 +134,7 @@ pub(crate) struct Duplicates {
     /// Other machines that came under the identity of a known node.
     pub(crate) holds: Mutex<Holds>,
     /// Nodes that take this one for such a machine.
-    pub(crate) told: Mutex<Told>,
+    pub(crate) told: Mutex<Verdicts>,
     /// What follows: whether this node has to give way.
     pub(crate) copied: watch::Sender<Option<DuplicateIdentity>>,
     /// Some peer has let this node in, in this life.
@@ -213,7 +213,7 @@ impl State {
     }
 
     /// A peer that has proved the cluster key refused this node as a copy.
-    pub(crate) fn told_copied(&self, by: NodeId, said: String) {
+    pub(crate) fn refused_as_copy(&self, by: NodeId, said: String) {
         lock(&self.duplicates.told).refused(by, said, Instant::now());
         self.judge_copied();
     }
@@ -299,7 +299,7 @@ impl State {
     }
 
     /// Renews the view after news: now, or soon in a large cluster.
-    pub(crate) fn told_news(&self) {
+    pub(crate) fn view_changed(&self) {
         if self.membership.alive.load(Ordering::Relaxed) <= FEW {
             self.refresh_view();
         } else {
@@ -351,10 +351,11 @@ impl State {
     pub(crate) fn addresses_of(&self, node: NodeId) -> Vec<SocketAddr> {
         let records = lock(&self.gossip.records);
         let mut all: Vec<SocketAddr> = if let Some(record) = records.get(node) {
-            record.underlay.iter().map(|ip| SocketAddr::new(*ip, record.mesh_port)).collect()
+            record.real_addresses().map(|ip| SocketAddr::new(ip, record.mesh_port)).collect()
         } else {
             // Its record has not come yet: try where it was in an earlier life of this agent.
             let places = self.calls.places.get(&node).into_iter().flatten();
+            let places = places.filter(|ip| **ip != weft_proto::names::virtual_address(&node.0));
             places.map(|ip| SocketAddr::new(*ip, self.own.port)).collect()
         };
         // A call to an address of a family that this node does not have fails only when its time is
@@ -362,6 +363,12 @@ impl State {
         let own = records.own().map(|own| own.underlay.clone()).unwrap_or_default();
         all.sort_by_key(|address| !own.iter().any(|ip| ip.is_ipv6() == address.is_ipv6()));
         all
+    }
+
+    /// This node or the other one is behind NAT.
+    pub(crate) fn has_nat_towards(&self, node: NodeId) -> bool {
+        let records = lock(&self.gossip.records);
+        [node, self.own.me].iter().any(|it| records.get(*it).is_some_and(|it| it.is_behind_nat()))
     }
 
     /// A peer says where it sees us.

@@ -48,7 +48,7 @@ impl Silence {
 
     /// How long it lasts. If this node itself stood still for a while (a machine that is paused or
     /// out of memory), it has not read yet what came meanwhile, and must not blame its neighbours.
-    fn look(&mut self, packets: u64, now: Instant) -> Duration {
+    fn measure(&mut self, packets: u64, now: Instant) -> Duration {
         let since = now.saturating_duration_since(self.looked).min(LOOK);
         self.lasts = if packets == self.packets { self.lasts + since } else { Duration::ZERO };
         (self.packets, self.looked) = (packets, now);
@@ -75,6 +75,8 @@ pub(crate) struct Conn {
     pub(crate) name: String,
     pub(crate) session: u64,
     pub(crate) remote: SocketAddr,
+    /// Where the peer sees this node.
+    pub(crate) observed: SocketAddr,
     pub(crate) outbound: bool,
     pub(crate) since: Instant,
     pub(crate) quic: quinn::Connection,
@@ -110,6 +112,7 @@ impl Conn {
             name: peer.name.clone(),
             session: peer.session,
             remote,
+            observed: peer.observed,
             outbound,
             proof: peer.proof,
             exporter,
@@ -119,6 +122,11 @@ impl Conn {
             going: FrameBudget::default(),
             silence: Mutex::new(Silence::new(Instant::now())),
         }
+    }
+
+    /// Its packets go through another agent.
+    pub(crate) fn is_relayed(&self) -> bool {
+        self.remote.ip() == weft_proto::names::virtual_address(&self.node.0)
     }
 
     /// True if the peer has let this node in for sure.
@@ -169,7 +177,7 @@ impl Conn {
     /// True if nothing has come for longer than keep-alives allow. Asked once a second.
     pub(crate) fn is_silent(&self) -> bool {
         let packets = self.quic.stats().udp_rx.datagrams;
-        lock(&self.silence).look(packets, Instant::now()) > SILENT
+        lock(&self.silence).measure(packets, Instant::now()) > SILENT
     }
 
     /// True if the key that let the peer in is still one of these.
@@ -258,7 +266,13 @@ impl Pool {
     pub(crate) fn admit(&mut self, me: NodeId, conn: &Arc<Conn>, limit: usize) -> Admit {
         if let Some(old) = self.get(conn.node) {
             let simultaneous = old.session == conn.session && old.since.elapsed() < SIMULTANEOUS;
-            return match tie_break(me, conn.node, old.outbound, conn.outbound, simultaneous) {
+            let keep = match (old.is_relayed(), conn.is_relayed()) {
+                // Only direct connections can relay, and the two would soon have none.
+                (false, true) if old.session == conn.session => Keep::Old,
+                (true, false) => Keep::New,
+                _ => tie_break(me, conn.node, old.outbound, conn.outbound, simultaneous),
+            };
+            return match keep {
                 Keep::Old => Admit::Duplicate,
                 Keep::New => {
                     conn.touch();
@@ -319,8 +333,9 @@ mod tests {
     fn who_stood_still_itself_takes_nobody_for_silent() {
         let start = Instant::now();
         let mut silence = Silence::new(start);
-        let mut silent =
-            |packets, second| silence.look(packets, start + Duration::from_secs(second)) > SILENT;
+        let mut silent = |packets, second| {
+            silence.measure(packets, start + Duration::from_secs(second)) > SILENT
+        };
         // Keep-alives come every three seconds; then this node is paused for half a minute.
         assert!(![1, 2, 3, 33].into_iter().any(|second| silent(7, second)));
         // Now it has read what came.

@@ -115,7 +115,7 @@ impl DropCounters {
     }
 
     /// Writes a refused packet to the log, unless there is too much of it.
-    pub(super) fn tell(&mut self, world: &World, drop: Drop, now: Instant) {
+    pub(super) fn log(&mut self, world: &World, drop: Drop, now: Instant) {
         self.recent.add(drop, now);
         if self.limiter.admit(drop, now) {
             self.logged += 1;

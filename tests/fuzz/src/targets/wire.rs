@@ -87,6 +87,7 @@ pub(super) fn message(bytes: &[u8]) {
         LedgerHead LedgerPull LedgerDelta LedgerSnapshot Raft RaftReply FoundingAsk FoundingState
         ViewAsk ViewReply
         Propose ProposeReply Donate DonateReply Echo HolderAsk HolderReply TunnelKeyAsk TunnelKeys
+        Relayed DialBack DialBackReply EndpointAsk Endpoints
         TunnelPause TunnelPort SummaryAsk Summary TakeoverAsk TakeoverReply
     }
     // The seeds have one of every kind: none is forgotten here.
