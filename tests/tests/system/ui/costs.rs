@@ -54,20 +54,20 @@ fn look_at_map(ui: &Ui) -> Result {
 #[test]
 #[ignore = "a measurement: make bench-ui"]
 fn of_the_page_where_nodes_take_turns() -> Result {
-    let mut cluster = Cluster::builder().nodes(40).peers(3).start()?;
+    let mut cluster = Cluster::builder().nodes(34).start()?;
     cluster.wait_one_ledger()?;
-    measure("40 nodes, nobody looks", &cluster, &[])?;
+    measure("34 nodes, nobody looks", &cluster, &[])?;
     let ui = Ui::start(cluster.node(1))?;
-    measure("40 nodes, somebody looks on n1", &cluster, &[&|| look_at_map(&ui)])?;
+    measure("34 nodes, somebody looks on n1", &cluster, &[&|| look_at_map(&ui)])?;
     let network: Network = ui.get("/v1/network")?.json()?;
     let heard = network.nodes.iter().filter(|node| node.health.is_some() && !node.silent).count();
-    ensure!(!network.complete && heard == 40, "{network:?}");
-    cluster.node_mut(40).kill9()?;
-    let took = wait_until("n40 to be silent", PATIENCE, || {
+    ensure!(!network.complete && heard == 34, "{network:?}");
+    cluster.node_mut(34).kill9()?;
+    let took = wait_until("n34 to be silent", PATIENCE, || {
         let nodes = ui.get("/v1/network")?.json::<Network>()?.nodes;
-        Ok(nodes.iter().any(|node| node.silent && node.name == "n40"))
+        Ok(nodes.iter().any(|node| node.silent && node.name == "n34"))
     })?;
-    println!("one of 40 nodes dies: {took:.1?}");
+    println!("one of 34 nodes dies: {took:.1?}");
     Ok(())
 }
 

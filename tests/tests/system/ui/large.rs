@@ -142,6 +142,7 @@ fn five_thousand_nodes_stay_readable() -> Result {
     page.click("nav a", "Conditions")?;
     page.wait_text("article", &["DataPath", "and 19 more"])?;
     page.click("nav a", "Addresses")?;
+    page.wait_text("main", &["Owners", "100 of 5,000"])?;
     page.search("worker-4999")?;
     page.wait_text("[aria-label=Owners] tr", &["worker-4999", "10.41.195.128/25"]).map(drop)
 }

@@ -72,6 +72,7 @@ fn a_policy_refuses() -> Result {
     page.wait_text("[aria-label=Pods] tr", &["shop/db", "isolated", "refused", "shop/only-web"])?;
     page.wait_text(FLOWS, &refusal)?;
     page.click("nav a", "Flows")?;
+    page.wait_text("h2", &["Who talks to whom"])?;
     page.search("shop/we")?;
     wait_until("only the flow of that pod", PATIENCE, || {
         let rows = page.texts("[aria-label=Flows] tbody tr")?;

@@ -24,6 +24,8 @@ fn of_the_manual() -> Result {
     page.wait_text("[aria-label=Paths] tr", &["n1 n3 ↷", " 0 % lost"])?;
     page.wait_text("#summary", &["1 silent"])?;
     keep(&mut page, "map")?;
+    page.screen(380, 760, "dark")?;
+    keep(&mut page, "phone")?;
     page.screen(1100, 520, "dark")?;
     page.click("nav a", "Matrix")?;
     page.wait_text(".matrix", &["via"])?;
