@@ -224,6 +224,7 @@ export class NetworkMap {
    * @param {(name: string) => string} colour
    */
   drawLines(pen, colour) {
+    /** @type {{ text: string, x: number, y: number }[]} */
     const labels = [];
     for (const { from, to, via, path } of this.lines) {
       const [a, b] = [this.onScreen(from), this.onScreen(to)];
@@ -248,7 +249,10 @@ export class NetworkMap {
       labels.push({ text, x: along("x"), y: along("y") + 4 });
     }
     pen.setLineDash([]);
-    return labels;
+    // Of two that would overlap, that of the worse path stays.
+    return labels.filter(({ x, y }, index) =>
+      !labels.slice(index + 1).some((it) => Math.abs(it.x - x) < 56 && Math.abs(it.y - y) < 14)
+    );
   }
 
   /**

@@ -16,7 +16,7 @@ use super::table::{Builder, Table};
 use super::{Selection, conntrack, names};
 use crate::daemon::App;
 
-/// Between the first two readings: one alone has no rates.
+/// Between the starts of the first two readings: one alone has no rates.
 const FIRST_PAUSE: Duration = Duration::from_millis(300);
 const SHORTEST_PAUSE: Duration = Duration::from_secs(2);
 /// The pause is so many times the processor time of a reading: less than 1 % of a processor,
@@ -47,7 +47,9 @@ impl Reader {
         let work = move || {
             let before = match last.take() {
                 Some(before) => before,
-                None => read(&ranges, None).inspect(|_| std::thread::sleep(FIRST_PAUSE))?,
+                None => read(&ranges, None).inspect(|first| {
+                    std::thread::sleep(FIRST_PAUSE.saturating_sub(first.at.elapsed()))
+                })?,
             };
             Ok(Arc::clone(&last.insert(read(&ranges, Some(&before))?).table))
         };
