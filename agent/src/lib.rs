@@ -4,6 +4,7 @@ pub mod api;
 pub mod cli;
 pub(crate) mod conditions;
 pub mod daemon;
+pub mod diagnose;
 pub mod kubernetes;
 pub mod nodes;
 pub mod pods;

@@ -13,6 +13,7 @@ use weft_proto::api::{
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::settings::Takeover;
 
+use crate::diagnose::{Order, Reply};
 use futures_util::future::BoxFuture;
 use weft_cluster::leases::BackendError;
 use weft_policy::NO_POLICY;
@@ -44,6 +45,12 @@ pub trait Backend: Send + Sync + 'static {
         let _ = wish;
         let why = format!("no agent of a node `{node}` is known here");
         Box::pin(std::future::ready(Err(BackendError::NotFound(why))))
+    }
+    /// Passes a step of a diagnostic command on to nodes, and brings their answers.
+    fn diagnose(&self, order: Order) -> BoxFuture<'_, Result<Vec<Reply>, BackendError>> {
+        let _ = order;
+        let why = "the agent is not up yet; `agent status` says what it waits for".to_owned();
+        Box::pin(std::future::ready(Err(BackendError::NotReady(why))))
     }
     /// Can ADD be served?
     fn readiness(&self) -> Readiness;

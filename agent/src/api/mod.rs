@@ -2,6 +2,7 @@
 
 mod answer;
 pub mod backend;
+mod diagnose;
 mod guard;
 mod pending;
 mod policy;

@@ -153,6 +153,7 @@ pub(super) fn all(api: Arc<Api>) -> Router {
         .route("/v1/policy/explain", get(policy::explain))
         .route("/v1/peers/{name}", delete(v1::remove_peer))
         .route("/v1/ranges", post(v1::grow))
+        .route("/v1/diagnose", post(super::diagnose::relay))
         .route("/v1/recover", post(v1::recover));
     finish(router, api)
 }

@@ -104,6 +104,7 @@ pub(super) fn route_of(path: &str) -> &'static str {
         "/v1/peers",
         "/v1/ranges",
         "/v1/recover",
+        "/v1/diagnose",
         "/v1/takeover",
         "/ip",
         "/ipinfo",

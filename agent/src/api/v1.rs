@@ -42,7 +42,7 @@ pub(super) fn answer<T: Serialize>(result: Result<T, BackendError>) -> Response 
     }
 }
 
-async fn read<T: DeserializeOwned>(
+pub(super) async fn read<T: DeserializeOwned>(
     api: &Api,
     request: Request,
     longest: usize,

@@ -70,6 +70,8 @@ pub(super) enum Cmd {
         /// The word after `!` in `agent status`
         reason: Option<String>,
     },
+    /// Send packets from every node to every other, to pods, services and DNS (exit code 0 passed, 1 failed, 2 not tested)
+    Test(super::diagnose::TestArgs),
     /// Run the daemon
     Run,
     /// Everything this node knows, as one JSON document
@@ -209,6 +211,10 @@ pub(super) fn command() -> Command {
     let mut command = with_vars(Cli::command(), |_| true)
         .after_help("Without a command: the daemon, as with `run`; but on a terminal where nothing is configured, this help. Every flag can be given as the environment variable of its name; `agent config` shows what is in effect.");
     for name in ["status", "report", "ps", "rmpeer", "connect", "forget", "grow", "recover"] {
+        command =
+            command.mut_subcommand(name, |sub| with_vars(sub, |var| CLIENT_VARS.contains(&var)));
+    }
+    for name in super::diagnose::COMMANDS {
         command =
             command.mut_subcommand(name, |sub| with_vars(sub, |var| CLIENT_VARS.contains(&var)));
     }

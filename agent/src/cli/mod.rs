@@ -3,6 +3,7 @@
 
 mod args;
 mod client;
+mod diagnose;
 mod explain;
 mod out;
 mod recover;
@@ -127,6 +128,7 @@ fn ask(command: Cmd, client: &Client) -> ExitCode {
             finish(remote::status(client, part, watch, output.output))
         }
         Cmd::Report { .. } => finish(remote::report(client)),
+        Cmd::Test(args) => diagnose::test(client, &args),
         Cmd::Config { output, .. } => finish(remote::config(client, output.output)),
         Cmd::Ps { names, output } => finish(remote::ps(client, &names, output.output)),
         Cmd::Policy { ask: PolicyCmd::Explain { from, to, port, output } } => {

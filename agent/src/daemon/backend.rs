@@ -15,6 +15,7 @@ use weft_proto::{Family, names};
 
 use super::{App, MEETING};
 use crate::api::backend::Backend;
+use crate::diagnose::{self, Order, Reply};
 use crate::nodes::cluster_status::cluster_status;
 use crate::pods::sweep;
 use crate::takeover::steering;
@@ -263,6 +264,10 @@ impl Backend for App {
         wish: Takeover,
     ) -> BoxFuture<'_, Result<NodeTakeover, BackendError>> {
         Box::pin(async move { steering::steer(self, &node, wish).await })
+    }
+
+    fn diagnose(&self, order: Order) -> BoxFuture<'_, Result<Vec<Reply>, BackendError>> {
+        Box::pin(diagnose::relay(self, order))
     }
 
     fn readiness(&self) -> Readiness {

@@ -73,6 +73,8 @@ pub(crate) struct NodeHealth {
     pub(crate) findings: crate::conditions::history::Findings,
     /// Since when the voters decide nothing.
     pub(crate) undecided: Mutex<Option<Instant>>,
+    /// Tests and captures that are under way.
+    pub(crate) diagnoses: crate::diagnose::Sessions,
 }
 
 /// Where other nodes are, and whether packets reach them.

@@ -237,6 +237,7 @@ async fn serve(mut config: Config) -> Result<End> {
             said: Mutex::default(),
             findings: crate::conditions::history::Findings::open(&config.run_dir),
             undecided: Mutex::default(),
+            diagnoses: crate::diagnose::Sessions::default(),
         },
         overlay: super::Overlay::new(&config, underlay),
         life: super::Life {
@@ -268,6 +269,7 @@ async fn serve(mut config: Config) -> Result<End> {
     let donor: Arc<dyn Service> = donations.clone();
     mesh.register(Donations::KINDS, &donor);
     remote_pod_lookup::serve(&app);
+    crate::diagnose::serve(&app);
 
     let mut tasks = JoinSet::new();
     match app.before.clone() {

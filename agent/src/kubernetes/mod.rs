@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
+pub(crate) use apiserver_fallback::service_address;
 pub(crate) use boot::{Boot, boot, forbidden, outside};
 pub(crate) use departures::run as departures;
 pub(crate) use judge::denied;

@@ -67,4 +67,7 @@ messages! {
     91 / 1 v1::Summary, limit 64 << 10;
     92 / 1 v1::TakeoverAsk, limit 16;
     93 / 1 v1::TakeoverReply, limit 256 << 10;
+    // No longer than a version that does not know the kind reads, or it would end the connection.
+    220 / 1 v1::DiagnoseAsk, limit 64 << 10;
+    221 / 1 v1::DiagnoseReply, limit 6 << 20;
 }

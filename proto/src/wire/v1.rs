@@ -510,3 +510,20 @@ pub struct TakeoverReply {
     #[serde(with = "whole")]
     pub json: Vec<u8>,
 }
+
+/// A step of `agent test`, `trace`, `capture` or `report --all`. Who asks is a member of the mesh,
+/// where only root can have it asked.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiagnoseAsk {
+    /// The request as JSON. One that the receiver cannot read gets [`Failure::UNKNOWN_KIND`].
+    #[serde(with = "whole")]
+    pub json: Vec<u8>,
+}
+
+/// Answer to [`DiagnoseAsk`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiagnoseReply {
+    /// JSON, of the type that goes with the request.
+    #[serde(with = "whole")]
+    pub json: Vec<u8>,
+}

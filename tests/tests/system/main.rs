@@ -11,6 +11,7 @@ mod cni;
 mod container;
 mod datapath;
 mod detours;
+mod diagnose;
 mod disks;
 mod disks_in_time;
 mod dual_stack;

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 use weft_proto::frame::Message;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{
-    Hello, HolderAsk, LedgerHead, LedgerPull, SummaryAsk, TakeoverAsk, TunnelKeyAsk, TunnelKeys,
+    DiagnoseAsk, Hello, HolderAsk, LedgerHead, LedgerPull, SummaryAsk, TakeoverAsk, TunnelKeyAsk,
+    TunnelKeys,
 };
 
 use super::auth::{ClusterKeys, Role};
@@ -25,7 +26,8 @@ const EVICTABLE: Duration = Duration::from_secs(20);
 
 /// Questions that anybody may ask any node now and then. A connection that was made for one may end
 /// once it is answered.
-pub(crate) const QUESTIONS: [u16; 3] = [HolderAsk::KIND, SummaryAsk::KIND, TakeoverAsk::KIND];
+pub(crate) const QUESTIONS: [u16; 4] =
+    [HolderAsk::KIND, SummaryAsk::KIND, TakeoverAsk::KIND, DiagnoseAsk::KIND];
 
 /// Both ends keep a connection alive with a packet every three seconds, and repeat one that
 /// is not answered: after this long, with the round of one second, the other end is suspect.

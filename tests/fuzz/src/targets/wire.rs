@@ -87,6 +87,7 @@ pub(super) fn message(bytes: &[u8]) {
         LedgerHead LedgerPull LedgerDelta LedgerSnapshot Raft RaftReply FoundingAsk FoundingState
         Propose ProposeReply Donate DonateReply Echo HolderAsk HolderReply TunnelKeyAsk TunnelKeys
         TunnelPause TunnelPort SummaryAsk Summary TakeoverAsk TakeoverReply
+        DiagnoseAsk DiagnoseReply
     }
     // The seeds have one of every kind: none is forgotten here.
     assert_eq!(tried, KINDS.iter().any(|known| known.0 == frame.kind), "kind {}", frame.kind);

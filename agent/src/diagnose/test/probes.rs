@@ -1,0 +1,303 @@
+//! The probes of a test. They have sockets of their own, because those of the standing probes
+//! answer only a few a second.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use nix::libc;
+use nix::sys::socket::{setsockopt, sockopt};
+use tokio::net::UdpSocket;
+use tokio::sync::Notify;
+use weft_host::{lock, machine};
+
+use super::{Arrivals, Count, NODES, Path};
+use crate::diagnose::connect::micros;
+use crate::nodes::probe::{prepare, udp_payload};
+
+/// Tests at one time.
+const RUNS: usize = 4;
+/// A test that nobody ends is over after this.
+const LIFE: Duration = Duration::from_secs(40);
+/// Most rounds of a pass. A round is a small and a full-size probe to each node.
+const ROUNDS: usize = 25;
+/// Between two rounds.
+const PAUSE: Duration = Duration::from_millis(5);
+/// The two passes: over how many paths and rounds each is spread, and how long it waits for the
+/// last answers. The second looks more closely at the paths that have lost something.
+const PASSES: [(usize, Duration); 2] =
+    [(300, Duration::from_millis(400)), (1500, Duration::from_millis(700))];
+/// Paths on which the largest size that gets through is looked for, and the sizes tried on each.
+const SEARCHES: usize = 8;
+const SIZES: u32 = 100;
+/// Probes for a node that is gone wait in the kernel, and count against the socket's buffer.
+const BUFFER: usize = 8 << 20;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Small,
+    Large,
+    /// In between, to find what gets through.
+    Sized,
+}
+
+/// The test's number, kind, whether it is an answer, size and the sender's clock; then padding.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Probe {
+    run: u64,
+    kind: Kind,
+    answer: bool,
+    size: u16,
+    sent_us: u32,
+}
+
+impl Probe {
+    const LENGTH: usize = 16;
+
+    fn encode(self, length: usize) -> Vec<u8> {
+        let mut bytes = self.run.to_be_bytes().to_vec();
+        bytes.extend([self.kind as u8, u8::from(self.answer)]);
+        bytes.extend(self.size.to_be_bytes());
+        bytes.extend(self.sent_us.to_be_bytes());
+        bytes.resize(length.max(Self::LENGTH), 0);
+        bytes
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (run, rest) = bytes.split_first_chunk()?;
+        let [kind, answer, s0, s1, t0, t1, t2, t3] = *rest.first_chunk()?;
+        Some(Self {
+            run: u64::from_be_bytes(*run),
+            kind: *[Kind::Small, Kind::Large, Kind::Sized].get(usize::from(kind))?,
+            answer: answer != 0,
+            size: u16::from_be_bytes([s0, s1]),
+            sent_us: u32::from_be_bytes([t0, t1, t2, t3]),
+        })
+    }
+}
+
+impl Count {
+    fn add(&mut self, probe: Probe) {
+        self.small = self.small.saturating_add(u32::from(probe.kind == Kind::Small));
+        self.large = self.large.saturating_add(u32::from(probe.kind == Kind::Large));
+        self.largest = self.largest.max(probe.size.into());
+    }
+}
+
+/// What has gone to one address, and come from it.
+#[derive(Debug, Clone, Default)]
+struct Tally {
+    sent: Count,
+    answered: Count,
+    arrived: Count,
+    rtt_us: Option<u32>,
+    error: Option<String>,
+}
+
+impl Tally {
+    fn is_whole(&self) -> bool {
+        self.answered.small >= self.sent.small && self.answered.large >= self.sent.large
+    }
+}
+
+/// The tests that are under way on this node.
+#[derive(Default)]
+pub(crate) struct Runs(Arc<Mutex<BTreeMap<u64, Arc<Run>>>>);
+
+/// One of them.
+pub(crate) struct Run {
+    number: u64,
+    began: Instant,
+    sockets: Vec<(SocketAddr, UdpSocket)>,
+    tallies: Mutex<BTreeMap<IpAddr, Tally>>,
+    ended: Notify,
+}
+
+fn open(address: IpAddr) -> io::Result<(SocketAddr, UdpSocket)> {
+    let socket = std::net::UdpSocket::bind((address, 0))?;
+    let whole = if address.is_ipv4() { libc::IP_PMTUDISC_PROBE } else { libc::IPV6_PMTUDISC_PROBE };
+    prepare(&socket, whole)?;
+    // Without the right to it, the usual size does for all but large tests.
+    let _ = setsockopt(&socket, sockopt::SndBufForce, &BUFFER);
+    let _ = setsockopt(&socket, sockopt::RcvBufForce, &BUFFER);
+    Ok((socket.local_addr()?, UdpSocket::from_std(socket)?))
+}
+
+impl Runs {
+    /// Opens a port at each of these addresses, and answers there until the test ends.
+    pub(super) fn begin(&self, number: u64, own: &[IpAddr]) -> Result<Vec<SocketAddr>, String> {
+        let mut runs = lock(&self.0);
+        if runs.len() >= RUNS || runs.contains_key(&number) {
+            return Err(format!("it takes part in other tests: try again in {LIFE:?}"));
+        }
+        let open =
+            |ip: &IpAddr| open(*ip).map_err(|e| format!("it cannot open a port at {ip}: {e}"));
+        let sockets = own.iter().map(open).collect::<Result<Vec<_>, _>>()?;
+        let ports = sockets.iter().map(|(at, _)| *at).collect();
+        let (tallies, ended) = Default::default();
+        let run = Arc::new(Run { number, began: Instant::now(), sockets, tallies, ended });
+        runs.insert(number, Arc::clone(&run));
+        let runs = Arc::clone(&self.0);
+        machine::spawn(async move {
+            tokio::select! {
+                _ = join_all(run.sockets.iter().map(|(_, socket)| run.listen(socket))) => {}
+                _ = tokio::time::timeout(LIFE, run.ended.notified()) => {}
+            }
+            lock(&runs).remove(&number);
+        });
+        Ok(ports)
+    }
+
+    pub(super) fn get(&self, number: u64) -> Result<Arc<Run>, String> {
+        let run = lock(&self.0).get(&number).cloned();
+        run.ok_or_else(|| "its agent has restarted during the test, or given up waiting".to_owned())
+    }
+
+    /// Closes the ports; what has arrived there.
+    pub(crate) fn end(&self, number: u64) -> Result<Arrivals, String> {
+        let run = self.get(number)?;
+        run.ended.notify_one();
+        Ok(lock(&run.tallies).iter().map(|(from, tally)| (*from, tally.arrived)).collect())
+    }
+}
+
+impl Run {
+    /// Counts and answers. An answer is never longer than its probe.
+    async fn listen(&self, socket: &UdpSocket) {
+        let mut head = [0; Probe::LENGTH];
+        while let Ok((length, from)) = socket.recv_from(&mut head).await {
+            let probe = head.get(..length).and_then(Probe::decode);
+            let Some(probe) = probe.filter(|probe| probe.run == self.number) else { continue };
+            let mut tallies = lock(&self.tallies);
+            if tallies.len() > 2 * NODES && !tallies.contains_key(&from.ip()) {
+                continue;
+            }
+            let tally = tallies.entry(from.ip()).or_default();
+            if probe.answer {
+                let rtt = micros(self.began).saturating_sub(probe.sent_us);
+                tally.rtt_us = Some(tally.rtt_us.map_or(rtt, |least| least.min(rtt)));
+                tally.answered.add(probe);
+            } else {
+                tally.arrived.add(probe);
+                let _ = socket.try_send_to(&Probe { answer: true, ..probe }.encode(0), from);
+            }
+        }
+    }
+
+    fn socket(&self, to: SocketAddr) -> Option<&(SocketAddr, UdpSocket)> {
+        self.sockets.iter().find(|(own, _)| own.is_ipv4() == to.is_ipv4())
+    }
+
+    /// Sends an IP packet of `size` bytes, or the smallest there is.
+    fn send(&self, to: SocketAddr, kind: Kind, size: u32) {
+        let Some((_, socket)) = self.socket(to) else { return };
+        let size = u16::try_from(size).unwrap_or(u16::MAX);
+        let probe =
+            Probe { run: self.number, kind, answer: false, size, sent_us: micros(self.began) };
+        let sent = socket.try_send_to(&probe.encode(udp_payload(to.ip(), size.into())), to);
+        let mut tallies = lock(&self.tallies);
+        let tally = tallies.entry(to.ip()).or_default();
+        match sent {
+            Ok(_) => tally.sent.add(probe),
+            // A full buffer here says nothing of the path.
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(error) => {
+                tally.sent.add(probe);
+                tally.error = Some(error.to_string());
+            }
+        }
+    }
+
+    fn tally(&self, of: SocketAddr) -> Tally {
+        lock(&self.tallies).get(&of.ip()).cloned().unwrap_or_default()
+    }
+
+    /// Probes the paths to all `peers` but this node. A full-size probe has the smaller of the two MTUs.
+    pub(super) async fn probe(&self, peers: &[(SocketAddr, u32)], mtu: u32) -> Vec<Path> {
+        let other = |at: SocketAddr| self.socket(at).is_some_and(|(own, _)| own.ip() != at.ip());
+        let peers = peers.iter().filter(|(at, _)| other(*at));
+        let peers: Vec<_> = peers.map(|(at, theirs)| (*at, mtu.min(*theirs))).collect();
+        for (_, socket) in &self.sockets {
+            let _ = socket.writable().await;
+        }
+        let mut open = peers.clone();
+        for (budget, patience) in PASSES {
+            let Some(rounds) = budget.checked_div(open.len()) else { break };
+            self.search(&open).await;
+            for _ in 0..rounds.clamp(2, ROUNDS) {
+                for (to, full) in &open {
+                    self.send(*to, Kind::Small, 0);
+                    self.send(*to, Kind::Large, *full);
+                }
+                tokio::time::sleep(PAUSE).await;
+            }
+            let deadline = Instant::now() + patience;
+            while !open.is_empty() && Instant::now() < deadline {
+                open.retain(|(to, _)| !self.tally(*to).is_whole());
+                tokio::time::sleep(PAUSE).await;
+            }
+        }
+        let path = |(to, _): &(SocketAddr, u32)| {
+            let Tally { sent, rtt_us, error, .. } = self.tally(*to);
+            Path { to: to.ip(), sent, rtt_us, error }
+        };
+        peers.iter().map(path).collect()
+    }
+
+    /// Tries sizes on paths that have carried small probes and no large one.
+    async fn search(&self, paths: &[(SocketAddr, u32)]) {
+        let narrow = |(to, _): &&(SocketAddr, u32)| {
+            let answered = self.tally(*to).answered;
+            answered.small > 0 && answered.large == 0
+        };
+        for (to, full) in paths.iter().filter(narrow).take(SEARCHES) {
+            let step = (full / SIZES / 10 * 10).max(10);
+            for size in (1..SIZES).filter_map(|less| full.checked_sub(less * step)) {
+                self.send(*to, Kind::Sized, size);
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn probes_are_counted_where_they_arrive_and_only_those_of_the_test() {
+        let [one, other, stranger] = [(); 3].map(|()| Runs::default());
+        let ip = |last| IpAddr::from([127, 0, 0, last]);
+        one.begin(7, &[ip(1)]).unwrap();
+        stranger.begin(8, &[ip(3)]).unwrap();
+        let peers = [(other.begin(7, &[ip(2)]).unwrap()[0], 1400)];
+        let paths = one.get(7).unwrap().probe(&peers, 1450).await;
+        assert!(paths[0].sent.large >= 25 && paths[0].rtt_us.is_some(), "{paths:?}");
+        assert_eq!(paths[0].sent.largest, 1400);
+        assert_eq!(stranger.get(8).unwrap().probe(&peers, 1450).await[0].rtt_us, None);
+        assert_eq!(other.end(7).unwrap(), [(ip(1), paths[0].sent)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn tests_that_nobody_ends_make_room_again() {
+        let (runs, own) = (Runs::default(), [IpAddr::from([127, 0, 0, 1])]);
+        for number in 0..RUNS as u64 {
+            runs.begin(number, &own).unwrap();
+        }
+        assert!(runs.begin(99, &own).unwrap_err().contains("other tests"));
+        tokio::time::sleep(LIFE * 2).await;
+        assert!(runs.end(0).is_err() && runs.begin(99, &own).is_ok());
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn what_is_read_is_written_alike(bytes in proptest::collection::vec(0..3_u8, 0..24)) {
+            if let Some(probe) = Probe::decode(&bytes) {
+                assert_eq!(Probe::decode(&probe.encode(0)), Some(probe));
+            }
+        }
+    }
+}
