@@ -1,5 +1,5 @@
-# Alerts for Prometheus: one of its `rule_files`; with its operator, the `spec` of a
-# PrometheusRule. What the agent finds wrong it says itself: `agent status` on that node.
+# Alerts and recording rules for Prometheus: one of its `rule_files`; with its operator, the `spec`
+# of a PrometheusRule. What the agent finds wrong it says itself: `agent status` on that node.
 #
 # `runbook_url` is a path in weft's repository, since this file does not know where yours is. Those of
 # a release have its address in front. To make links of them yourself, with your address and version:
@@ -44,7 +44,7 @@ groups:
           severity: critical
         annotations:
           summary: weft is broken at {{ $labels.instance }}
-          runbook_url: docs/conditions.md
+          runbook_url: docs/conditions.md#{{ with printf "weft_condition{instance='%s',health='broken'}" $labels.instance | query }}{{ . | sortByLabel "reason" | first | label "reason" | toLower }}{{ end }}
           description: >-
             weft_condition{health="broken"} names the reasons. Do: agent status, on that node
       - alert: WeftPodsCutOff
@@ -76,6 +76,18 @@ groups:
           runbook_url: docs/troubleshooting.md#all-works-but-slowly
           description: >-
             All works, but slowly. Do: ip -s link, and ethtool -S DEVICE, on that node
+      - alert: WeftDetour
+        # No packet is lost, so nothing else tells that a path between two nodes stays broken.
+        expr: weft_overlay_detours > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "weft: packets from {{ $labels.instance }} go through a third node"
+          runbook_url: docs/conditions.md#detour
+          description: >-
+            The direct tunnel to another node fails. Pods are well, but their packets take longer
+            and load the third node. Do: agent status, on that node. It names both others
       - alert: WeftDegraded
         # Not beside WeftPodsCutOff. What makes all nodes degraded at once has one alert of its own.
         expr: >-
@@ -87,7 +99,7 @@ groups:
           severity: warning
         annotations:
           summary: weft is degraded at {{ $labels.instance }}
-          runbook_url: docs/conditions.md
+          runbook_url: docs/conditions.md#{{ with printf "weft_condition{instance='%s',health='degraded',reason!~'PeerDead|AddressesLow'}" $labels.instance | query }}{{ . | sortByLabel "reason" | first | label "reason" | toLower }}{{ end }}
           description: >-
             weft_condition{health="degraded"} names the reasons. Do: agent status, on that node.
             If it is PolicyStale on all nodes at once, only the API server is away
@@ -117,3 +129,24 @@ groups:
           description: >-
             Pods will not start without an address. Do: agent grow RANGE, after checking that
             kube-proxy's clusterCIDR holds it: it cannot be taken back
+  # For queries and alerts of your own, and for keeping little for long: docs/metrics.md.
+  - name: weft.rules
+    rules:
+      - record: cluster:weft_health:max
+        expr: max(weft_health)
+      - record: reason:weft_condition:count
+        expr: count by (reason, health) (weft_condition)
+      - record: state:weft_overlay_probe_peers:sum
+        expr: sum by (state) (weft_overlay_probe_peers)
+      - record: cluster:weft_overlay_detours:sum
+        expr: sum(weft_overlay_detours)
+      - record: instance:weft_overlay_probe_lost:ratio_rate10m
+        expr: >-
+          rate(weft_overlay_probe_total{result="lost"}[10m])
+          / ignoring (result) (rate(weft_overlay_probe_total{result="sent"}[10m]) > 0)
+      - record: cluster:weft_ipam_leases:ratio
+        expr: sum(weft_ipam_leases) / min(max by (family) (weft_ipam_usable_addresses) > 0)
+      - record: cluster:weft_cni_add_seconds:p99_rate5m
+        expr: histogram_quantile(0.99, sum by (le) (rate(weft_cni_add_seconds_bucket[5m]))) >= 0
+      - record: direction:weft_policy_refused_packets:rate5m
+        expr: sum by (direction) (rate(weft_policy_refused_packets_total[5m]))

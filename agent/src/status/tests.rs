@@ -424,7 +424,7 @@ fn a_large_cluster_makes_no_more_metrics() {
 #[test]
 fn alerts_ask_for_what_there_is() {
     let names = |text: &str| -> BTreeSet<String> {
-        let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"_:".contains(c));
         words.filter(|word| word.starts_with("weft_")).map(str::to_owned).collect()
     };
     let there = names(&metrics::render(&sample::status(), &StatsSnapshot::default(), None));

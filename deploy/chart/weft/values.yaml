@@ -34,6 +34,10 @@ podMonitor:
 alerts:
   enabled: false
   labels: {}
+# deploy/dashboard.json, as a ConfigMap with the label grafana_dashboard for Grafana's sidecar.
+dashboard:
+  enabled: false
+  labels: {}
 
 # Removes weft from all nodes. End the pods first, and uninstall the chart afterwards:
 # docs/install.md, "Remove weft".

@@ -136,6 +136,7 @@ resources: { limits: { memory: 128Mi } }
 cni: { binDir: /var/lib/cni/bin, confDir: /var/run/multus/cni/net.d }
 podMonitor: { enabled: true }
 alerts: { enabled: true, labels: { release: prometheus } }
+dashboard: { enabled: true }
 ";
     let objects = render(values, "weft-system")?;
     for object in &objects {
@@ -172,6 +173,9 @@ alerts: { enabled: true, labels: { release: prometheus } }
     let rules = of_kind(&objects, "PrometheusRule")?;
     ensure!(rules["spec"] == documents("deploy/alerts.yaml")?[0], "{rules}");
     ensure!(rules["metadata"]["labels"]["release"] == "prometheus", "{rules}");
+    let dashboard = of_kind(&objects, "ConfigMap")?;
+    ensure!(dashboard["data"]["weft.json"] == read("deploy/dashboard.json")?);
+    ensure!(dashboard["metadata"]["labels"]["grafana_dashboard"] == "1");
     Ok(())
 }
 

@@ -135,7 +135,7 @@ fn every_alert_has_a_runbook() -> Result {
         ensure!(url.starts_with("docs/"), "{url}");
         let (page, anchor) = url.split_once('#').unwrap_or((url, ""));
         // The reason is filled in by Prometheus; another test holds the alert's reasons to the page.
-        let named = anchor.is_empty() || anchor == "{{ $labels.reason | toLower }}";
+        let named = anchor.is_empty() || anchor.contains("| toLower }}");
         let page = manifest::read(page)?;
         ensure!(named || anchors(&page).contains(anchor), "{url} leads nowhere");
     }

@@ -36,6 +36,7 @@ mod lab;
 mod layers;
 mod manifest;
 mod missing_agents;
+mod monitoring;
 mod moved;
 mod mutants;
 mod packages;

@@ -94,6 +94,7 @@ fn two_checkouts_pack_the_same_bytes() -> Result {
         "weft-alerts.yaml",
         "weft-chart-0.tgz",
         "weft-cleanup.yaml",
+        "weft-dashboard.json",
         "weft-image-0.tar",
         "weft.yaml",
         "weft_0_amd64.deb",

@@ -26,3 +26,15 @@ metadata:
 spec:
   {{- .Files.Get "files/alerts.yaml" | fromYaml | toYaml | nindent 2 }}
 {{- end }}
+{{- if and .Values.dashboard.enabled (not .Values.cleanup) }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: weft-dashboard
+  namespace: {{ .Release.Namespace }}
+  # By `grafana_dashboard` Grafana's sidecar finds it.
+  labels: {{ merge (dict "name" "weft") .Values.dashboard.labels (dict "grafana_dashboard" "1") | toJson }}
+data:
+  weft.json: {{ .Files.Get "files/dashboard.json" | toJson }}
+{{- end }}
