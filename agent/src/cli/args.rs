@@ -74,8 +74,10 @@ pub(super) enum Cmd {
     Test(super::diagnose::TestArgs),
     /// Run the daemon
     Run,
-    /// Everything this node knows, as one JSON document
+    /// Everything this node knows, as one JSON document; with --all, an archive of all nodes
     Report {
+        #[command(flatten)]
+        archive: super::diagnose::ReportArgs,
         #[command(flatten)]
         output: OutputArg,
     },

@@ -22,6 +22,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 use weft_host::collections::CollectTree;
 use weft_proto::settings::Takeover;
 
+use crate::diagnose::report::LogWriter;
 pub use args::Output;
 use args::{Cli, Cmd, PolicyCmd};
 use client::Client;
@@ -127,6 +128,7 @@ fn ask(command: Cmd, client: &Client) -> ExitCode {
         Cmd::Status { part, watch, output, .. } => {
             finish(remote::status(client, part, watch, output.output))
         }
+        Cmd::Report { archive, .. } if archive.is_archive() => diagnose::report(client, &archive),
         Cmd::Report { .. } => finish(remote::report(client)),
         Cmd::Test(args) => diagnose::test(client, &args),
         Cmd::Config { output, .. } => finish(remote::config(client, output.output)),
@@ -230,7 +232,7 @@ fn daemon(env: &dyn Env, flags: &Flags, hooks: Hooks) -> ExitCode {
 }
 
 fn init_log(config: &Config) {
-    let to = fmt::layer().with_writer(std::io::stderr).with_ansi(std::io::stderr().is_terminal());
+    let to = fmt::layer().with_writer(|| LogWriter).with_ansi(std::io::stderr().is_terminal());
     let filtered = tracing_subscriber::registry().with(config.log_targets());
     // A second subscriber in one process (the lab) is no reason to stop.
     let _ = match config.log_format {

@@ -7,7 +7,9 @@
 //! an agent keeps nothing of a command but what is under way on its own node, and that ends by itself.
 
 mod connect;
+mod kernel;
 mod relay;
+pub(crate) mod report;
 pub(crate) mod test;
 
 use serde::{Deserialize, Serialize};
@@ -28,6 +30,8 @@ pub(crate) enum Request {
     TestSend(test::Plan),
     /// Answered by [`test::Arrivals`].
     TestEnd(u64),
+    /// Answered by [`report::Files`].
+    Report { names: bool },
 }
 
 /// What is under way on this node.
@@ -46,5 +50,6 @@ async fn answer(app: &App, request: Request) -> Result<Value, String> {
         Request::TestBegin(run) => json(&test::begin(app, run).await?),
         Request::TestSend(plan) => json(&test::send(app, &plan).await?),
         Request::TestEnd(run) => json(&sessions.tests.end(run)?),
+        Request::Report { names } => json(&report::gather(app, names).await?),
     }
 }

@@ -1,7 +1,9 @@
 //! The diagnostic commands. They lead the agents through the steps of [`crate::diagnose`].
 
+mod report;
 mod test;
 
+use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -11,6 +13,7 @@ use weft_host::text::clean;
 use super::client::Client;
 use super::out::complain;
 use crate::diagnose::{Order, Reply, Request, Unanswered};
+pub(super) use report::{ReportArgs, report};
 pub(super) use test::{TestArgs, test};
 
 /// Their names.
@@ -49,4 +52,10 @@ fn verdict(result: anyhow::Result<bool>) -> ExitCode {
             ExitCode::from(2)
         }
     }
+}
+
+/// Standard output, unless that is a terminal. The agent's container has nowhere to put a file.
+fn binary_output(what: &str) -> anyhow::Result<io::StdoutLock<'static>> {
+    anyhow::ensure!(!io::stdout().is_terminal(), "this writes {what}");
+    Ok(io::stdout().lock())
 }

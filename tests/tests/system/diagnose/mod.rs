@@ -1,5 +1,6 @@
 //! The diagnostic commands, against agents that have no more rights than the manifest gives them.
 
+mod report;
 mod test;
 
 use std::os::unix::fs::PermissionsExt;

@@ -1,0 +1,212 @@
+//! The rule set of nftables, with each rule as the list of its expressions, much as
+//! `nft --debug=netlink` shows them. The numbers are those of `linux/netfilter/nf_tables.h`.
+
+use nix::libc::NETLINK_NETFILTER;
+use weft_netlink::codec::{attr, attrs, be32, ip, text};
+use weft_netlink::nft::batch::{self, GETCHAIN, GETRULE, GETSET, header, parse_comment};
+use weft_netlink::socket::{Refused, Requests};
+use weft_proto::names::NFT_TABLE;
+
+use super::{Lines, be64, hex};
+
+/// A family as `nft` names it.
+pub(crate) fn family(number: u8) -> &'static str {
+    match number {
+        1 => "inet",
+        2 => "ip",
+        3 => "arp",
+        5 => "netdev",
+        7 => "bridge",
+        10 => "ip6",
+        _ => "?",
+    }
+}
+
+/// The attributes of a verdict, as a word and the chain that it leads to.
+pub(crate) fn verdict(verdict: &[u8]) -> Option<(&'static str, String)> {
+    // Above its first byte a verdict of netfilter may have an error or a queue.
+    let word = match be32(attr(verdict, 1)?)?.cast_signed() {
+        -1 | -2 => "continue",
+        -3 => "jump",
+        -4 => "goto",
+        -5 => "return",
+        code => *["drop", "accept", "stolen", "queue"].get(usize::try_from(code & 0xff).ok()?)?,
+    };
+    Some((word, attr(verdict, 2).map(text).unwrap_or_default()))
+}
+
+/// A value or a verdict.
+fn data(data: &[u8]) -> String {
+    match attr(data, 2).and_then(verdict) {
+        Some((word, chain)) => format!("{word} {chain}").trim_end().to_owned(),
+        None => value(attr(data, 1).unwrap_or_default()),
+    }
+}
+
+/// Its type is not known here: what looks like a name is shown as one, and four bytes as an address.
+fn value(bytes: &[u8]) -> String {
+    let name = text(bytes);
+    let rest = bytes.get(name.len()..).unwrap_or(&[1]);
+    if name.len() > 3 && name.bytes().all(|b| b.is_ascii_graphic()) && rest.iter().all(|b| *b == 0)
+    {
+        return format!("\"{name}\"");
+    }
+    ip(bytes)
+        .filter(|_| bytes.len() == 4)
+        .map_or_else(|| format!("0x{}", hex(bytes)), |ip| ip.to_string())
+}
+
+fn expression(name: &str, body: &[u8]) -> Option<String> {
+    const META: [&str; 24] = [
+        "len",
+        "protocol",
+        "priority",
+        "mark",
+        "iif",
+        "oif",
+        "iifname",
+        "oifname",
+        "iiftype",
+        "oiftype",
+        "skuid",
+        "skgid",
+        "nftrace",
+        "rtclassid",
+        "secmark",
+        "nfproto",
+        "l4proto",
+        "ibrname",
+        "obrname",
+        "pkttype",
+        "cpu",
+        "iifgroup",
+        "oifgroup",
+        "cgroup",
+    ];
+    let number = |kind| attr(body, kind).and_then(be32);
+    let of = |words: &[&'static str], kind| words.get(number(kind)? as usize).copied();
+    Some(match name {
+        "meta" => format!("meta {}{}", of(&META, 2)?, number(3).map_or("", |_| " set")),
+        "ct" => format!("ct {}", of(&["state", "direction", "status", "mark"], 2)?),
+        "payload" => format!("@{},{},{}", of(&["ll", "nh", "th"], 2)?, number(3)?, number(4)?),
+        "cmp" => {
+            format!("{} {}", of(&["==", "!=", "<", "<=", ">", ">="], 2)?, data(attr(body, 3)?))
+        }
+        "bitwise" => format!("& {}", data(attr(body, 4)?)),
+        "immediate" => data(attr(body, 2)?),
+        "lookup" if number(5) == Some(1) => format!("not in @{}", text(attr(body, 1)?)),
+        "lookup" => format!("in @{}", text(attr(body, 1)?)),
+        "dynset" => format!("update @{}", text(attr(body, 1)?)),
+        "counter" => format!("counter {} packets", be64(attr(body, 2)?)?),
+        "nat" => of(&["snat", "dnat"], 1)?.to_owned(),
+        "match" | "target" => format!("{name} {}", text(attr(body, 1)?)),
+        _ => return None,
+    })
+}
+
+/// `inet weft`, and the attributes of a message about something in that table.
+fn of_table(payload: &[u8]) -> Option<(String, &[u8])> {
+    let body = payload.get(4..)?;
+    Some((format!("{} {}", family(payload[0]), text(attr(body, 1)?)), body))
+}
+
+fn is_ours(table: &str) -> bool {
+    table.split(' ').nth(1).is_some_and(|name| name.starts_with(NFT_TABLE))
+}
+
+fn base_chain(payload: &[u8]) -> Option<String> {
+    let (table, body) = of_table(payload)?;
+    let hook = attr(body, 4)?;
+    let hooks = ["prerouting", "input", "forward", "output", "postrouting", "ingress"];
+    let hooks = if family(payload[0]) == "netdev" { &["ingress", "egress"][..] } else { &hooks };
+    let name = hooks.get(be32(attr(hook, 1)?)? as usize)?;
+    let priority = be32(attr(hook, 2)?)?.cast_signed();
+    let policy = if be32(attr(body, 5)?)? == 0 { "drop" } else { "accept" };
+    Some(format!(
+        "{table} {}: hook {name} priority {priority} policy {policy}",
+        text(attr(body, 3)?)
+    ))
+}
+
+fn rule(table: &str, body: &[u8]) -> Option<String> {
+    let mut line = format!("{table} {} #{}:", text(attr(body, 2)?), be64(attr(body, 3)?)?);
+    for (_, one) in attrs(attr(body, 4)?) {
+        let name = text(attr(one, 1)?);
+        let shown = expression(&name, attr(one, 2).unwrap_or_default());
+        line.push_str(&format!(" [{}]", shown.unwrap_or(name)));
+    }
+    let comment = attr(body, 7).and_then(parse_comment).filter(|_| !is_ours(table));
+    Some(line + &comment.map(|comment| format!(" comment {comment}")).unwrap_or_default())
+}
+
+/// Base chains, weft's rules, the rules of `others`, and weft's sets: three texts of at most `limit`
+/// bytes. Chains and comments of kube-proxy name services.
+pub(crate) fn lists(limit: usize, others: bool) -> Result<Vec<(&'static str, String)>, Refused> {
+    let mut socket = Requests::open(NETLINK_NETFILTER as isize)?;
+    let [mut ours, mut theirs, mut sets] = [(); 3].map(|()| Lines::new(limit));
+    let all = |w: &mut _| header(w, 0, 0);
+    let chains = socket.dump(GETCHAIN, all, |_, payload| {
+        if let Some(line) = base_chain(payload) {
+            if is_ours(&line) { &mut ours } else { &mut theirs }.add(format_args!("{line}"));
+        }
+    });
+    let rules = socket.dump(GETRULE, all, |_, payload| {
+        let Some((table, body)) = of_table(payload) else { return };
+        let lines = if is_ours(&table) { &mut ours } else { &mut theirs };
+        if others || is_ours(&table) {
+            let line = if lines.is_full() { None } else { rule(&table, body) };
+            lines.add(format_args!("{}", line.unwrap_or(table)));
+        }
+    });
+    let mut names = Vec::new();
+    let mut elements = socket.dump(GETSET, all, |_, payload| {
+        let set = of_table(payload).filter(|(table, _)| is_ours(table));
+        names.extend(set.and_then(|(table, body)| {
+            Some((table.strip_prefix("inet ")?.to_owned(), text(attr(body, 2)?)))
+        }));
+    });
+    for (table, set) in names {
+        elements = elements.and(batch::each_element(&mut socket, &table, &set, |element| {
+            let key = attr(element, 1).map(data).unwrap_or_default();
+            let mapped = attr(element, 2).map(|to| format!(" : {}", data(to))).unwrap_or_default();
+            let end =
+                if attr(element, 3).and_then(be32) == Some(1) { " (ends a range)" } else { "" };
+            sets.add(format_args!("inet {table} @{set}: {key}{mapped}{end}"));
+        }));
+    }
+    let read = chains.and(rules);
+    Ok(vec![
+        ("nftables-weft", ours.finish(read.clone())),
+        ("nftables-sets", sets.finish(elements)),
+        ("nftables-others", theirs.finish(read)),
+    ])
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_netlink::codec::Writer;
+    use weft_netlink::nft::expr::{JUMP, Rule};
+
+    use super::*;
+
+    #[test]
+    fn a_rule_is_shown_by_its_expressions() {
+        let built = Rule::default().iif("weft-vx").source("10.32.0.0/12".parse().unwrap());
+        let mut w = Writer::default();
+        w.attr_str(2, "forward");
+        w.attr(3, &7_u64.to_be_bytes());
+        w.nest(4, |w| w.raw(&built.notrack().verdict(JUMP, Some("clamp")).build()));
+        assert_eq!(
+            rule("inet weft", w.bytes()).unwrap(),
+            "inet weft forward #7: [meta iifname] [== \"weft-vx\"] [@nh,12,4] [& 255.240.0.0] \
+             [== 10.32.0.0] [notrack] [jump clamp]"
+        );
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn garbage_never_panics(bytes in proptest::collection::vec(0..12_u8, 0..80)) {
+            let _ = (base_chain(&bytes), rule("", &bytes), data(&bytes), value(&bytes));
+        }
+    }
+}
