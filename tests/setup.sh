@@ -56,6 +56,7 @@ fi
 if [ "$what" = test ]; then
     need procps sysctl
     need conntrack conntrack
+    need tcpdump tcpdump
     need podman podman
     # For .ci/run: cargo-deny gets the known faults of dependencies with git.
     need make make

@@ -72,6 +72,10 @@ pub(super) enum Cmd {
     },
     /// Send packets from every node to every other, to pods, services and DNS (exit code 0 passed, 1 failed, 2 not tested)
     Test(super::diagnose::TestArgs),
+    /// The way of a connection, hop by hop, and what decides (exit code 0 it passes, 1 stopped, 2 not known)
+    Trace(super::diagnose::TraceArgs),
+    /// The packets of a pod, as a pcapng file on standard output
+    Capture(super::diagnose::CaptureArgs),
     /// Run the daemon
     Run,
     /// Everything this node knows, as one JSON document; with --all, an archive of all nodes

@@ -131,6 +131,8 @@ fn ask(command: Cmd, client: &Client) -> ExitCode {
         Cmd::Report { archive, .. } if archive.is_archive() => diagnose::report(client, &archive),
         Cmd::Report { .. } => finish(remote::report(client)),
         Cmd::Test(args) => diagnose::test(client, &args),
+        Cmd::Trace(args) => diagnose::trace(client, &args),
+        Cmd::Capture(args) => diagnose::capture(client, &args),
         Cmd::Config { output, .. } => finish(remote::config(client, output.output)),
         Cmd::Ps { names, output } => finish(remote::ps(client, &names, output.output)),
         Cmd::Policy { ask: PolicyCmd::Explain { from, to, port, output } } => {

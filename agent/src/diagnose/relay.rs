@@ -17,6 +17,7 @@ use weft_proto::frame::{Frame, Message};
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{DiagnoseAsk, DiagnoseReply, Failure};
 
+use super::Asker;
 use crate::daemon::App;
 use crate::nodes::ask::{NoAnswer, ask, others, read_json};
 
@@ -88,7 +89,7 @@ pub(crate) async fn relay(app: &App, order: Order) -> Result<Vec<Reply>, Backend
         if !wanted(own) {
             return None;
         }
-        let answer = super::answer(app, step).await.map_err(Unanswered::Refused);
+        let answer = super::answer(app, step, Asker::ThisNode).await.map_err(Unanswered::Refused);
         Some(Reply { node: own.clone(), overlay: app.own_addresses(), answer })
     };
     let patience = Duration::from_millis(patience_ms).min(LONGEST);
@@ -137,7 +138,7 @@ struct Steps {
 }
 
 impl Steps {
-    async fn answer(&self, asked: Frame) -> Result<Option<Frame>, Failure> {
+    async fn answer(&self, from: NodeId, asked: Frame) -> Result<Option<Frame>, Failure> {
         let failure = |code, why: &str| Failure { code, message: why.to_owned() };
         let app = self.app.upgrade().ok_or_else(|| failure(Failure::INTERNAL, "it is ending"))?;
         if app.mesh.key().is_none() {
@@ -149,15 +150,15 @@ impl Steps {
         let DiagnoseAsk { json } = asked.decode()?;
         let step = serde_json::from_slice(&json)
             .map_err(|_| failure(Failure::UNKNOWN_KIND, "this step is not known here"))?;
-        let answer = super::answer(&app, step).await;
+        let answer = super::answer(&app, step, Asker::Node(from)).await;
         let answer = answer.map_err(|why| failure(Failure::BAD_REQUEST, &why))?;
         Ok(Some(Frame::new(&DiagnoseReply { json: answer.to_string().into_bytes() })?))
     }
 }
 
 impl Service for Steps {
-    fn handle(&self, _: NodeId, asked: Frame) -> BoxFuture<'_, Result<Option<Frame>, Failure>> {
-        Box::pin(self.answer(asked))
+    fn handle(&self, from: NodeId, asked: Frame) -> BoxFuture<'_, Result<Option<Frame>, Failure>> {
+        Box::pin(self.answer(from, asked))
     }
 }
 

@@ -12,6 +12,7 @@ const KUBECTL: &str = r#"#!/bin/sh
 case "$*" in
 *"get pods"*)
     printf 'kube-system weft-a n1 false\nkube-system weft-b n2 true\nnet weft-c n3 true\n' ;;
+"get pod -n shop "*" db") printf n3 ;;
 *"get services"*) echo None 10.96.0.10 10.96.0.11 ;;
 *) echo "$*"; exit 1 ;;
 esac
@@ -46,6 +47,10 @@ fn it_asks_the_agent_of_the_node_or_one_that_is_ready() -> Result {
         (&[][..], "exec -n kube-system weft-b -c weft -- agent status --all"),
         (&["test"], "exec -n kube-system weft-b -c weft -- agent test --dns 10.96.0.10"),
         (&["test", "--dns=::1"], "exec -n kube-system weft-b -c weft -- agent test --dns=::1"),
+        (
+            &["capture", "-c", "9", "shop/db"],
+            "exec -n net weft-c -c weft -- agent capture -c 9 shop/db",
+        ),
         (&["--node", "n3", "status"], "exec -n net weft-c -c weft -- agent status"),
         (
             &["--node=n1", "ps", "-o", "json"],

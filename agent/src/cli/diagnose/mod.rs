@@ -1,7 +1,10 @@
 //! The diagnostic commands. They lead the agents through the steps of [`crate::diagnose`].
 
+mod capture;
+mod ends;
 mod report;
 mod test;
+mod trace;
 
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
@@ -13,11 +16,13 @@ use weft_host::text::clean;
 use super::client::Client;
 use super::out::complain;
 use crate::diagnose::{Order, Reply, Request, Unanswered};
+pub(super) use capture::{CaptureArgs, capture};
 pub(super) use report::{ReportArgs, report};
 pub(super) use test::{TestArgs, test};
+pub(super) use trace::{TraceArgs, trace};
 
-/// Their names.
-pub(super) const COMMANDS: &[&str] = &["test"];
+/// Their names, but for `report`, which is also a command of one node.
+pub(super) const COMMANDS: &[&str] = &["test", "trace", "capture"];
 
 /// Has these nodes do a step; all, if none is named.
 fn order(

@@ -67,7 +67,7 @@ fn run(client: &Client, args: &TestArgs) -> anyhow::Result<bool> {
     let start = Instant::now();
     let plan = Plan { dns: args.dns.clone(), name: args.name.clone(), ..Plan::default() };
     let test =
-        perform(client, &args.nodes, Test { plan, named: args.to.clone(), nodes: Vec::new() })?;
+        perform(client, &args.nodes, Test { plan, named: args.to.clone(), ..Test::default() })?;
     let checks = test.judge();
     let failed = checks.iter().find(|check| check.result == Mark::Failed);
     let summary = summary(&checks, test.nodes.len(), start.elapsed());

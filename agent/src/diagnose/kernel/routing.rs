@@ -30,6 +30,13 @@ pub(crate) struct Link {
     counters: [u64; 8],
 }
 
+impl Link {
+    /// One that should be there, and is not.
+    pub(crate) fn gone(name: &str) -> Self {
+        Self { name: name.to_owned(), kind: "is missing: ".to_owned(), ..Self::default() }
+    }
+}
+
 impl fmt::Display for Link {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { name, kind, mtu, .. } = self;

@@ -5,7 +5,6 @@ mod recent_log;
 
 use std::collections::BTreeMap;
 
-use weft_host::machine;
 use weft_netlink::sysctl;
 
 use super::kernel::nftables;
@@ -46,8 +45,8 @@ pub(crate) type Files = BTreeMap<String, String>;
 /// those of all nodes to replace them alike.
 pub(super) async fn gather(app: &App, names: bool) -> Result<Files, String> {
     let run_dir = app.config.run_dir.clone();
-    let read = machine::blocking(move || (kernel(names), Token::load(&run_dir))).await;
-    let (mut files, token) = read.map_err(|error| error.to_string())?;
+    let (mut files, token) =
+        super::read_kernel(app, move || (kernel(names), Token::load(&run_dir))).await?;
     let config = app.config.report(None);
     for (name, json) in [
         ("status.json", serde_json::to_vec(&app.status())),

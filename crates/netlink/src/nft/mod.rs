@@ -5,5 +5,6 @@ pub mod expr;
 pub mod fib;
 pub mod nat;
 pub mod ndp;
+pub mod trace;
 pub mod tunnel;
 pub mod types;

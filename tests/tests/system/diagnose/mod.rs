@@ -1,13 +1,18 @@
 //! The diagnostic commands, against agents that have no more rights than the manifest gives them.
 
+mod capture;
 mod report;
 mod test;
+mod trace;
 
+use std::net::{SocketAddr, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
+use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
+use weft_lab::netns::Netns;
 use weft_tests::cluster::Builder;
 use weft_tests::{Cluster, Node, Result};
 
@@ -93,4 +98,30 @@ fn firewall(node: &Node, rule: Option<(&str, &str)>) -> Result {
     });
     let table = format!("table inet other; delete table inet other; {}", chain.unwrap_or_default());
     node.exec(&["nft", &table]).map(drop)
+}
+
+/// The rules of a capture or a trace are there.
+fn has_tap(node: &Node) -> Result<bool> {
+    Ok(node.exec(&["nft", "list", "tables"])?.contains("weft-tap-"))
+}
+
+/// Does `work` while a datagram goes out every 20 ms, each as a new connection.
+fn while_sending(
+    from: &Netns,
+    to: SocketAddr,
+    payload: &[u8],
+    work: impl FnOnce() -> Result,
+) -> Result {
+    let (working, done) = channel::<()>();
+    let send = move || {
+        while done.recv_timeout(Duration::from_millis(20)) == Err(RecvTimeoutError::Timeout) {
+            let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" });
+            let _ = socket.and_then(|socket| socket.send_to(payload, to));
+        }
+    };
+    std::thread::scope(|scope| {
+        let _working = working;
+        scope.spawn(|| from.run(send));
+        work()
+    })
 }

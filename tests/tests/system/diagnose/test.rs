@@ -147,3 +147,22 @@ fn it_needs_the_token_and_a_cluster_key() -> Result {
     ensure!(said.contains("bad_request") && said.contains("dance"), "{said}");
     Ok(())
 }
+
+#[test]
+fn a_program_that_keeps_undoing_the_tunnel_is_named() -> Result {
+    let cluster = start(Cluster::builder().nodes(2))?;
+    wait_says(cluster.node(1), "test", 0, &["PASSED"])?;
+    let victim = cluster.node(2).netns();
+    std::thread::scope(|scope| {
+        let named = scope.spawn(|| {
+            wait_until("the fight to be named", PATIENCE, || {
+                Ok(agent(cluster.node(1), "test")?.text.contains("KernelFight on n2"))
+            })
+        });
+        while !named.is_finished() {
+            let _ = victim.ip("route flush proto 117\n");
+            std::thread::sleep(std::time::Duration::from_millis(10));
+        }
+        named.join().map_err(|_| anyhow::anyhow!("it has panicked"))?.map(drop)
+    })
+}

@@ -63,8 +63,10 @@ impl Check {
 pub(crate) struct Test {
     pub(crate) nodes: Vec<Node>,
     pub(crate) plan: Plan,
-    /// What the operator has named, as he has written it.
+    /// What the operator has named, as it was written.
     pub(crate) named: Vec<(String, SocketAddr)>,
+    /// Nothing is connected to.
+    pub(crate) paths_only: bool,
 }
 
 impl Test {
@@ -90,6 +92,9 @@ impl Test {
         }
         let more: Vec<_> = self.named.iter().map(|(_, at)| *at).chain(self.service()).collect();
         self.plan.tcp.extend(more);
+        if self.paths_only {
+            self.plan.tcp.clear();
+        }
     }
 
     /// What each node got when it connected to this.

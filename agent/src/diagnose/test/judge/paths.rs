@@ -1,6 +1,7 @@
 //! Judges the paths between nodes, each direction by itself.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 
 use weft_host::collections::CollectTree;
 use weft_host::text::{count, first_of};
@@ -65,7 +66,7 @@ pub(super) fn faults(test: &Test) -> Vec<Broken<'_>> {
             for path in &paths {
                 let source = own.ports.iter().find(|at| at.is_ipv4() == path.to.is_ipv4());
                 let arrived =
-                    to.arrivals.iter().find(|(ip, _)| Some(*ip) == source.map(|at| at.ip()));
+                    to.arrivals.iter().find(|(ip, _)| Some(*ip) == source.map(SocketAddr::ip));
                 let arrived = arrived.map(|(_, count)| *count).unwrap_or_default();
                 faults.extend(fault(path.sent, arrived).map(|fault| Broken {
                     from: &from.name,

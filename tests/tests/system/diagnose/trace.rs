@@ -1,0 +1,109 @@
+//! `agent trace` names the route, policy or rule that decides.
+
+use std::net::{SocketAddr, TcpListener};
+
+use anyhow::ensure;
+use serde_json::json;
+use weft_lab::netns::Netns;
+use weft_tests::apiserver::objects;
+use weft_tests::policy_lab::PolicyLab;
+use weft_tests::{Cluster, PATIENCE, Result, wait_until};
+
+use super::{agent, confine, firewall, has_tap, start, wait_says, while_sending};
+use crate::detours::{cut, wait_detour};
+
+#[test]
+fn it_names_the_policy_the_route_and_the_port() -> Result {
+    let mut lab = PolicyLab::start(|builder| builder)?;
+    confine(&mut lab.cluster)?;
+    lab.api.put(&objects::namespace("shop", &[]))?;
+    let front = lab.add("shop", "front", 1, &[("app", "front")])?;
+    let db = lab.add("shop", "db", 2, &[("app", "db")])?;
+    let rule =
+        json!({ "from": [{ "podSelector": {} }], "ports": [{ "port": 5432 }, { "port": 5433 }] });
+    let spec = json!({ "podSelector": { "matchLabels": { "app": "db" } }, "ingress": [rule] });
+    lab.api.put(&objects::network_policy("shop", "only-sql", spec))?;
+    lab.converge()?;
+    let server = Netns::named(&db.plan.netns).run(|| TcpListener::bind("0.0.0.0:5432"))??;
+    std::thread::spawn(move || server.incoming().for_each(drop));
+    // On a node that has no part in it.
+    let node = lab.cluster.node(3);
+
+    let tunnel = format!("encap id 6784 dst {}", lab.cluster.node(2).plan.address);
+    let allowed = "ingress allowed by NetworkPolicy shop/only-sql, spec.ingress[0]";
+    let way =
+        ["egress allowed", &tunnel, "n1 ↔ n2", "round trip", allowed, "TCP 5432 is open", "back: "];
+    wait_says(node, "trace shop/front db 5432", 0, &way)?;
+    wait_says(node, "trace front db 5433", 1, &["STOPPED at n2: nothing listens at"])?;
+    let refused = "STOPPED at n2: ingress refused: no rule of NetworkPolicy shop/only-sql";
+    wait_says(node, "trace front db 80", 1, &[refused])?;
+    while_sending(&Netns::named(&front.plan.netns), (db.address, 7000).into(), b"x", || {
+        let says = ["leaves by weft-vx", "a packet is dropped by network policy"];
+        wait_says(node, "trace front db 7000/udp --watch 10", 1, &says)
+    })?;
+    let outside = format!("trace front {} 443", lab.cluster.plan.gateway);
+    wait_says(node, &outside, 0, &["dev eth0", "the edge of the pod network"])?;
+    lab.remove("shop", "db", &db)?;
+    wait_says(
+        node,
+        &format!("trace front {} 80", db.address),
+        1,
+        &["STOPPED at n2", "no pod has this"],
+    )?;
+
+    agent(node, "trace front nobody 80")?.says(2, &["no node has a pod `nobody`"])?;
+    agent(node, "trace front fd00::1 80")?.says(2, &["no addresses of the same family"])?;
+    agent(node, "trace front front 80/icmp")?.says(64, &["53/udp"])
+}
+
+#[test]
+fn it_follows_a_real_packet_through_firewalls_services_and_detours() -> Result {
+    let cluster = start(Cluster::builder().range("10.32.0.0/12,fd00:10::/48"))?;
+    let pods = cluster.add_pods_on(&[1, 2])?;
+    cluster.assert_reachable(&pods)?;
+    let (node, client) = (cluster.node(1), pods[0].netns());
+    let trace =
+        |to: SocketAddr, from| format!("trace {from} {} {}/udp --watch 10", to.ip(), to.port());
+    for (from, to) in pods[0].result.addresses().iter().zip(pods[1].result.addresses()) {
+        let (to, from) = (SocketAddr::new(to.addr(), 7000), from.addr());
+        while_sending(&client, to, b"x", || {
+            firewall(cluster.node(2), None)?;
+            wait_says(node, &trace(to, from), 0, &[&format!("leaves by {}", pods[1].host_end())])?;
+            firewall(cluster.node(2), Some(("forward", "udp dport 7000 drop")))?;
+            let dropped = ["STOPPED at n2: a packet is dropped by rule 2 of chain inet other wall"];
+            wait_says(node, &trace(to, from), 1, &dropped)
+        })?;
+    }
+    firewall(cluster.node(2), None)?;
+
+    let (from, to) = (pods[0].address(), pods[1].address());
+    node.exec(&[
+        "nft",
+        &format!(
+            "table ip proxy {{ chain services {{ type nat hook prerouting priority -100; \
+         ip daddr 10.96.0.10 udp dport 53 dnat to {to}:7000; }}; }}"
+        ),
+    ])?;
+    let service = "10.96.0.10:53".parse()?;
+    while_sending(&client, service, b"x", || {
+        let becomes =
+            format!("its destination becomes {to} port 7000 by rule 2 of chain ip proxy services");
+        wait_says(node, &trace(service, from), 0, &[&becomes, "leaves by weft-vx", "\nn2\n"])
+    })?;
+
+    cut(&cluster, &[(1, 2, "udp dport 6784")])?;
+    wait_detour(&cluster, 1, 2)?;
+    wait_says(
+        node,
+        &format!("trace {from} {to} 7000/udp"),
+        0,
+        &["encap id 6785", "\nn3\n", "\nn2\n"],
+    )?;
+    let quiet = agent(node, &format!("trace {from} {to} 7000/udp --watch 1 -o json"))?;
+    let json: serde_json::Value = serde_json::from_slice(&quiet.stdout)?;
+    ensure!(json["hops"][3]["at"] == "n2" && quiet.text.contains("no such packet came"), "{json}");
+    for node in cluster.nodes() {
+        wait_until("the rules of the trace to go", PATIENCE, || Ok(!has_tap(node)?))?;
+    }
+    Ok(())
+}
