@@ -58,6 +58,7 @@ if [ "$what" = test ]; then
     need conntrack conntrack
     need chromium-headless-shell chromium-headless-shell
     [ -d /usr/share/fonts/truetype/dejavu ] || missing+=(fonts-dejavu-core)
+    need tcpdump tcpdump
     need podman podman
     # For .ci/run: cargo-deny gets the known faults of dependencies with git.
     need make make

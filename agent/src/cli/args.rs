@@ -70,10 +70,18 @@ pub(super) enum Cmd {
         /// The word after `!` in `agent status`
         reason: Option<String>,
     },
+    /// Send packets from every node to every other, to pods, services and DNS (exit code 0 passed, 1 failed, 2 not tested)
+    Test(super::diagnose::TestArgs),
+    /// The way of a connection, hop by hop, and what decides (exit code 0 it passes, 1 stopped, 2 not known)
+    Trace(super::diagnose::TraceArgs),
+    /// The packets of a pod, as a pcapng file on standard output
+    Capture(super::diagnose::CaptureArgs),
     /// Run the daemon
     Run,
-    /// Everything this node knows, as one JSON document
+    /// Everything this node knows, as one JSON document; with --all, an archive of all nodes
     Report {
+        #[command(flatten)]
+        archive: super::diagnose::ReportArgs,
         #[command(flatten)]
         output: OutputArg,
     },
@@ -213,6 +221,10 @@ pub(super) fn command() -> Command {
     let mut command = with_vars(Cli::command(), |_| true)
         .after_help("Without a command: the daemon, as with `run`; but on a terminal where nothing is configured, this help. Every flag can be given as the environment variable of its name; `agent config` shows what is in effect.");
     for name in ["status", "report", "ps", "rmpeer", "connect", "forget", "grow", "recover"] {
+        command =
+            command.mut_subcommand(name, |sub| with_vars(sub, |var| CLIENT_VARS.contains(&var)));
+    }
+    for name in super::diagnose::COMMANDS {
         command =
             command.mut_subcommand(name, |sub| with_vars(sub, |var| CLIENT_VARS.contains(&var)));
     }

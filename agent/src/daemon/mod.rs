@@ -75,6 +75,8 @@ pub(crate) struct NodeHealth {
     pub(crate) undecided: Mutex<Option<Instant>>,
     /// What is kept while somebody looks at the page, or at flows.
     pub(crate) watching: crate::ui::Watching,
+    /// Tests and captures that are under way.
+    pub(crate) diagnoses: crate::diagnose::Sessions,
 }
 
 /// Where other nodes are, and whether packets reach them.

@@ -238,6 +238,7 @@ async fn serve(mut config: Config) -> Result<End> {
             findings: crate::conditions::history::Findings::open(&config.run_dir),
             undecided: Mutex::default(),
             watching: crate::ui::Watching::default(),
+            diagnoses: crate::diagnose::Sessions::default(),
         },
         overlay: super::Overlay::new(&config, underlay),
         life: super::Life {
@@ -269,6 +270,7 @@ async fn serve(mut config: Config) -> Result<End> {
     let donor: Arc<dyn Service> = donations.clone();
     mesh.register(Donations::KINDS, &donor);
     remote_pod_lookup::serve(&app);
+    crate::diagnose::serve(&app);
 
     let mut tasks = JoinSet::new();
     match app.before.clone() {

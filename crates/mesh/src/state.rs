@@ -10,6 +10,7 @@ use ipnet::IpNet;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use weft_host::collections::CollectTree;
 use weft_proto::id::{ClusterId, NodeId};
+use weft_proto::wire::v1::NodeRecord;
 use weft_proto::wire::v1::{Failure, LedgerHead};
 
 use super::net::{Liveness, Member, MeshView, Service};
@@ -368,7 +369,7 @@ impl State {
     /// This node or the other one is behind NAT.
     pub(crate) fn has_nat_towards(&self, node: NodeId) -> bool {
         let records = lock(&self.gossip.records);
-        [node, self.own.me].iter().any(|it| records.get(*it).is_some_and(|it| it.is_behind_nat()))
+        [node, self.own.me].iter().any(|it| records.get(*it).is_some_and(NodeRecord::is_behind_nat))
     }
 
     /// A peer says where it sees us.
@@ -387,7 +388,7 @@ impl State {
         }
     }
 
-    pub(crate) fn update_own(&self, change: impl FnOnce(&mut weft_proto::wire::v1::NodeRecord)) {
+    pub(crate) fn update_own(&self, change: impl FnOnce(&mut NodeRecord)) {
         if lock(&self.gossip.records).update(change) {
             lock(&self.gossip.fresh).insert(self.own.me, None);
             self.gossip.fresh_wake.notify_one();

@@ -74,4 +74,7 @@ messages! {
     93 / 1 v1::TakeoverReply, limit 256 << 10;
     200 / 1 v1::ViewAsk, limit 4096;
     201 / 1 v1::ViewReply, limit 4 << 20;
+    // No longer than a version that does not know the kind reads, or it would end the connection.
+    220 / 1 v1::DiagnoseAsk, limit 64 << 10;
+    221 / 1 v1::DiagnoseReply, limit 6 << 20;
 }

@@ -228,7 +228,7 @@ impl App {
             let peer = view.name_of(*node);
             match detours.via(*node).map(|relay| view.name_of(relay)) {
                 Some(via) => {
-                    tracing::warn!(%peer, %via, "its tunnel loses packets: they take a detour")
+                    tracing::warn!(%peer, %via, "its tunnel loses packets: they take a detour");
                 }
                 None => tracing::info!(%peer, "its packets go through the direct tunnel again"),
             }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use rand::seq::IndexedRandom;
 use weft_host::machine::spawn;
 use weft_proto::id::NodeId;
+use weft_proto::wire::v1::NodeRecord;
 
 use super::targets::Phase;
 use crate::net::MeshView;
@@ -40,7 +41,8 @@ fn forwarded(state: &State, node: NodeId) -> Option<SocketAddr> {
 
 async fn dial_direct(state: &Arc<State>, node: NodeId) {
     let own = state.addresses_of(state.own.me);
-    let is_behind_nat = lock(&state.gossip.records).get(node).is_some_and(|it| it.is_behind_nat());
+    let is_behind_nat =
+        lock(&state.gossip.records).get(node).is_some_and(NodeRecord::is_behind_nat);
     let patience = if is_behind_nat { WITHIN_SITE } else { DEADLINE };
     let known = state.addresses_of(node);
     let forwarded = forwarded(state, node).filter(|address| !known.contains(address));
