@@ -48,7 +48,7 @@ impl Reader {
             let before = match last.take() {
                 Some(before) => before,
                 None => read(&ranges, None).inspect(|first| {
-                    std::thread::sleep(FIRST_PAUSE.saturating_sub(first.at.elapsed()))
+                    std::thread::sleep(FIRST_PAUSE.saturating_sub(first.at.elapsed()));
                 })?,
             };
             Ok(Arc::clone(&last.insert(read(&ranges, Some(&before))?).table))
