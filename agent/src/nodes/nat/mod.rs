@@ -8,7 +8,7 @@ mod search;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -63,7 +63,7 @@ pub(crate) async fn run(app: Arc<App>) {
     if app.config.encryption == EncryptionMode::Off {
         return std::future::pending().await;
     }
-    let service: Arc<dyn Service> = Arc::new(Witness(Arc::clone(&app)));
+    let service: Arc<dyn Service> = Arc::new(Witness(Arc::downgrade(&app)));
     app.mesh.register(&[EndpointAsk::KIND], &service);
     tokio::join!(detect(&app), locate(&app));
 }
@@ -169,15 +169,17 @@ async fn ask(app: &App, witness: NodeId, nodes: &[NodeId]) -> Option<Vec<(NodeId
     answer.decode::<Endpoints>().ok().map(|answer| answer.found)
 }
 
-/// Tells others where this node sees those behind NAT.
-struct Witness(Arc<App>);
+/// Tells others where this node sees those behind NAT. Weak: the mesh, which keeps this, is a part of
+/// the agent.
+struct Witness(Weak<App>);
 
 impl Service for Witness {
     fn handle(&self, _: NodeId, frame: Frame) -> BoxFuture<'_, Result<Option<Frame>, Failure>> {
         Box::pin(async move {
             let asked: EndpointAsk = frame.decode()?;
-            let told = self.0.encrypting.report().unwrap_or_default();
-            let detours = lock(&self.0.overlay.routes).detours.clone();
+            let Some(app) = self.0.upgrade() else { return Ok(None) };
+            let told = app.encrypting.report().unwrap_or_default();
+            let detours = lock(&app.overlay.routes).detours.clone();
             // Of a tunnel that fails, the endpoint is itself a guess.
             let works = |node: &&NodeId| told.live.contains(node) && detours.via(**node).is_none();
             let nodes = asked.nodes.iter().take(EndpointAsk::MOST).filter(works);
