@@ -220,21 +220,15 @@ pub(super) enum PolicyCmd {
 pub(super) fn command() -> Command {
     let mut command = with_vars(Cli::command(), |_| true)
         .after_help("Without a command: the daemon, as with `run`; but on a terminal where nothing is configured, this help. Every flag can be given as the environment variable of its name; `agent config` shows what is in effect.");
-    for name in ["status", "report", "ps", "rmpeer", "connect", "forget", "grow", "recover"] {
-        command =
-            command.mut_subcommand(name, |sub| with_vars(sub, |var| CLIENT_VARS.contains(&var)));
-    }
-    for name in super::diagnose::COMMANDS {
+    let clients =
+        ["status", "report", "ps", "rmpeer", "connect", "forget", "grow", "recover", "flows", "ui"];
+    for name in clients.iter().chain(super::diagnose::COMMANDS) {
         command =
             command.mut_subcommand(name, |sub| with_vars(sub, |var| CLIENT_VARS.contains(&var)));
     }
     command = command.mut_subcommand("policy", |policy| {
         policy.mut_subcommand("explain", |sub| with_vars(sub, |var| CLIENT_VARS.contains(&var)))
     });
-    for name in ["flows", "ui"] {
-        command =
-            command.mut_subcommand(name, |sub| with_vars(sub, |var| CLIENT_VARS.contains(&var)));
-    }
     for name in CONFIGURED {
         command = command.mut_subcommand(name, |sub| with_vars(sub, |_| true));
     }

@@ -470,9 +470,9 @@ impl App {
         all.extend(peer_diagnostics::too_large(narrow, (mtu, self.config.encryption)));
         let detours = lock(&self.overlay.routes).detours.clone();
         all.extend(detours.condition(view, self.me, || {
-            let is_behind =
-                |node| view.members.get(&node).is_some_and(|it| it.record.is_behind_nat());
-            if is_behind(self.me) && detours.relays().all(|(node, _)| is_behind(node)) {
+            if view.is_behind_nat(self.me)
+                && detours.relays().all(|(node, _)| view.is_behind_nat(node))
+            {
                 let port = self.config.encryption_port;
                 return format!(
                     "let one of the two nodes' routers forward UDP {port} (ENCRYPTION_PORT) to it"

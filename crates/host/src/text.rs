@@ -20,6 +20,13 @@ pub fn moment(ms: u64) -> String {
     stamp(ms).replace('T', " ").replace('Z', " UTC")
 }
 
+/// Bytes as hexadecimal digits.
+pub fn hex(bytes: &[u8]) -> String {
+    const DIGITS: &[u8; 16] = b"0123456789abcdef";
+    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    digits.map(|digit| char::from(DIGITS[usize::from(digit)])).collect()
+}
+
 /// `1 lease`, `2 leases`.
 pub fn count(number: impl Display, word: &str) -> String {
     let number = number.to_string();

@@ -52,6 +52,11 @@ impl MeshView {
         self.members.get(&node).is_some_and(|m| m.liveness != Liveness::Dead)
     }
 
+    /// True if the node is known and its record says so.
+    pub fn is_behind_nat(&self, node: NodeId) -> bool {
+        self.members.get(&node).is_some_and(|m| m.record.is_behind_nat())
+    }
+
     /// True if nobody else can be taken in.
     pub fn is_full(&self) -> bool {
         self.members.len() >= MAX_RECORDS

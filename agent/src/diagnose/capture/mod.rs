@@ -14,13 +14,13 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use weft_host::lock;
+use weft_host::text::hex;
 use weft_netlink::codec::{F_ACK, Writer, attr, be32, text};
 use weft_netlink::nft::batch::header;
 use weft_netlink::nft::expr::{ACCEPT, Rule};
 use weft_netlink::socket::{Refused, Requests};
 use weft_proto::Family;
 
-use super::kernel::hex;
 use super::tap::{self, Place, Table};
 use super::{Asker, locate};
 use crate::daemon::App;

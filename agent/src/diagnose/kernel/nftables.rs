@@ -2,12 +2,13 @@
 //! `nft --debug=netlink` shows them. The numbers are those of `linux/netfilter/nf_tables.h`.
 
 use nix::libc::NETLINK_NETFILTER;
-use weft_netlink::codec::{attr, attrs, be32, ip, text};
+use weft_host::text::hex;
+use weft_netlink::codec::{attr, attrs, be32, be64, ip, text};
 use weft_netlink::nft::batch::{self, GETCHAIN, GETRULE, GETSET, header, parse_comment};
 use weft_netlink::socket::{Refused, Requests};
 use weft_proto::names::NFT_TABLE;
 
-use super::{Lines, be64, hex};
+use super::Lines;
 
 /// A family as `nft` names it.
 pub(crate) fn family(number: u8) -> &'static str {

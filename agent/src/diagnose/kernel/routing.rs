@@ -9,11 +9,11 @@ use nix::libc::{
     IFF_LOWER_UP, IFF_UP, NETLINK_ROUTE, RTM_GETADDR, RTM_GETLINK, RTM_GETNEIGH, RTM_GETROUTE,
     RTM_GETRULE,
 };
-use weft_netlink::codec::{AF_INET, AF_INET6, Writer, attr, be32, ip, text, u16_at, u32_at};
+use weft_netlink::codec::{AF_INET, AF_INET6, Writer, attr, be32, be64, ip, text, u16_at, u32_at};
 use weft_netlink::socket::{Refused, Requests};
 use weft_proto::names::format_mac;
 
-use super::{Lines, be64};
+use super::Lines;
 
 const RTM_GETNEXTHOP: u16 = 106;
 const RTN_LOCAL: u8 = 2;

@@ -5,15 +5,15 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
-use weft_netlink::codec::{attr, be32, ip, text};
+use weft_netlink::codec::{attr, be32, be64, ip, text};
 use weft_netlink::nft::expr::Rule;
 use weft_netlink::socket::Refused;
 use weft_proto::Family;
 
 use super::{Flow, Step};
 use crate::daemon::App;
+use crate::diagnose::kernel::nftables;
 use crate::diagnose::kernel::routing::{Routing, named};
-use crate::diagnose::kernel::{be64, nftables};
 use crate::diagnose::tap::{self, Place, Table};
 
 /// Longest wait for a packet, in seconds.

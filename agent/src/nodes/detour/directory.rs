@@ -70,8 +70,7 @@ impl Directory {
 
     /// Where a node's agent listens. With NAT that says nothing, and the mesh has relays of its own.
     pub(super) fn mesh_addresses(&self, node: NodeId) -> impl Iterator<Item = SocketAddr> {
-        let is_behind_nat = |node| self.record(node).is_some_and(NodeRecord::is_behind_nat);
-        let has_nat = is_behind_nat(node) || is_behind_nat(self.me);
+        let has_nat = self.view.is_behind_nat(node) || self.view.is_behind_nat(self.me);
         self.record(node).filter(|_| !has_nat).into_iter().flat_map(|record| {
             record.underlay.iter().map(|address| SocketAddr::new(*address, record.mesh_port))
         })

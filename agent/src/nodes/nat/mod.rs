@@ -50,8 +50,7 @@ fn can_be_behind(config: &Config, underlay: &[IpAddr]) -> bool {
 impl App {
     /// What stands for this node in the tunnels, if it is behind NAT.
     pub(crate) fn virtual_address(&self) -> Option<IpAddr> {
-        let view = self.mesh.view();
-        view.members.get(&self.me)?.record.is_behind_nat().then(|| virtual_address(&self.me.0))
+        self.mesh.view().is_behind_nat(self.me).then(|| virtual_address(&self.me.0))
     }
 }
 

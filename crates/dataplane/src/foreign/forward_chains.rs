@@ -19,7 +19,7 @@ use weft_proto::names::{BRIDGE, NFT_TABLE};
 
 use crate::desired::condition;
 use crate::firewall::ruleset::RuleSpec;
-use weft_netlink::codec::{F_CREATE, Writer, attr, attrs, be32, text};
+use weft_netlink::codec::{F_CREATE, Writer, attr, attrs, be32, be64, text};
 use weft_netlink::nft::batch::{
     Batch, DELRULE, GETCHAIN, GETRULE, INET, NEWRULE, comment, gone_is_empty, header, parse_comment,
 };
@@ -324,10 +324,6 @@ pub fn base_chain(payload: &[u8]) -> Option<(u32, Chain)> {
     let policy = attr(body, 5).and_then(be32) == Some(DROP);
     let (rules, passes) = (Vec::new(), BTreeSet::new());
     Some((hook, Chain { family, table, chain, policy, rules, passes }))
-}
-
-fn be64(bytes: &[u8]) -> Option<u64> {
-    Some(u64::from_be_bytes(bytes.get(..8)?.try_into().ok()?))
 }
 
 /// The expressions of a rule: name and data.

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use weft_host::text::hex;
 
 use super::core::{Id, Op, Source};
 use super::item::Item;
@@ -103,10 +104,6 @@ fn word(source: Source) -> &'static str {
         Source::Policies => "policy",
         Source::ClusterPolicies => "cluster-policy",
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// The file's content.

@@ -7,7 +7,7 @@ use super::TABLE;
 use super::layout::reset;
 use super::model::{Body, Edit, Elements, Key, Observed, Set, Shape};
 use weft_host::collections::CollectTree;
-use weft_netlink::codec::{F_APPEND, F_CREATE, Writer, attr, be32, text};
+use weft_netlink::codec::{F_APPEND, F_CREATE, Writer, attr, be32, be64, text};
 use weft_netlink::nft::batch::{
     Batch, DELCHAIN, DELRULE, DELSET, DELSETELEM, GETSET, GETTABLE, INET, NEWCHAIN, NEWRULE,
     NEWSET, NEWSETELEM, NEWTABLE, Pieces, ask, comment, each_element, gone_is_empty, header, mark,
@@ -244,8 +244,7 @@ pub(crate) fn counts(
 }
 
 pub fn counter(expression: &[u8]) -> Option<u64> {
-    let packets = attr(attr(expression, 2)?, 2)?;
-    Some(u64::from_be_bytes(packets.get(..8)?.try_into().ok()?))
+    be64(attr(attr(expression, 2)?, 2)?)
 }
 
 /// Number of the rule sets' generation: the same number, the same rules, of all
