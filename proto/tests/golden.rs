@@ -135,12 +135,13 @@ fn all() -> Vec<(String, String)> {
     golden.add("rumor", &Rumor { records: vec![record()] });
     golden.add("sync_summary", &SyncSummary { root: 0x0102_0304_0506_0708, ledger: head() });
     golden.add("sync_leaves", &SyncLeaves { leaves: vec![1, u64::MAX], ledger: head() });
-    let standing = Standing { node: OTHER, session: 5, rejoins: 1, incarnation: 300, down: true };
+    let member_state =
+        MemberState { node: OTHER, session: 5, rejoins: 1, incarnation: 300, down: true };
     let part = SyncPart {
         of: 16,
         leaves: vec![0, 15],
         records: vec![(NODE, 5, 2)],
-        standings: vec![standing],
+        member_states: vec![member_state],
         alive: 3,
         ledger: head(),
     };
@@ -148,7 +149,7 @@ fn all() -> Vec<(String, String)> {
     let reply = SyncPartReply {
         records: vec![record()],
         wanted: vec![OTHER],
-        standings: vec![standing],
+        member_states: vec![member_state],
         alive: 4,
         ledger: head(),
     };

@@ -66,9 +66,9 @@ pub(crate) fn judge(
     ipam: &IpamStatus,
 ) -> Vec<Condition> {
     // `IdentityCopied` says the same as the refusal of a copy, and better.
-    let copied = all.iter().any(|c| c.reason == Reason::IdentityCopied);
+    let duplicate = all.iter().any(|c| c.reason == Reason::IdentityCopied);
     let decides = consensus.quorum && consensus.waiting.is_none();
-    all.extend(refusals::conditions(refusals, here, decides, copied));
+    all.extend(refusals::conditions(refusals, here, decides, duplicate));
     all.extend(cluster::quorum(consensus, here, refused(refusals).is_some()));
     all.extend(cluster::leaving(stats.leaving));
     let unwritten = supply::unwritten(&mut all, stats);

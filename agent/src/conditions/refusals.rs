@@ -50,10 +50,10 @@ pub(crate) fn conditions(
     refusals: &[Refusal],
     here: &Here<'_>,
     decides: bool,
-    copied: bool,
+    duplicate: bool,
 ) -> Vec<Condition> {
     let mut all: Vec<(Culprit, &Refusal)> = lasting(refusals)
-        .filter(|r| !(copied && r.code == Failure::CLONE && !r.by_us))
+        .filter(|r| !(duplicate && r.code == Failure::CLONE && !r.by_us))
         .map(|r| (culprit(r, here, decides), r))
         .filter(|(culprit, r)| {
             r.last.elapsed() <= if *culprit == Culprit::Theirs { SEEN } else { HEARD }

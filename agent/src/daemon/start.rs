@@ -413,7 +413,7 @@ pub(crate) fn mesh_config(
         software: env!("CARGO_PKG_VERSION").to_owned(),
         mtu,
         quarantine: config.quarantine,
-        copied: duplicate::recall(&config.state_dir),
+        duplicate: duplicate::recall(&config.state_dir),
         places: PeerBook::open(&config.state_dir).places(),
     }
 }

@@ -11,14 +11,14 @@ use crate::daemon::App;
 
 /// See [`Guard::run`].
 pub(crate) async fn watch(app: Arc<App>, guard: Guard) {
-    let show = |copied: Option<&DuplicateIdentity>| {
+    let show = |duplicate: Option<&DuplicateIdentity>| {
         app.condition(
             Reason::IdentityCopied,
-            copied.map(|copied| {
+            duplicate.map(|duplicate| {
                 let message = format!(
                     "another machine runs with a copy of this node's state directory: no new pods \
                      here, those that run stay. Said by {}",
-                    copied.message
+                    duplicate.message
                 );
                 Condition::new(Health::Broken, Reason::IdentityCopied, message, HINT)
             }),

@@ -131,7 +131,7 @@ impl Known {
     fn now(app: &App, news: u64, fallback: BTreeSet<NodeId>) -> Option<Self> {
         // Of two machines with one key only one may have tunnels: whoever speaks last gets the
         // packets for both.
-        let copied = match app.ipam.gate() {
+        let duplicate = match app.ipam.gate() {
             Gate::Asking => return None,
             Gate::Closed(_) => true,
             Gate::Open => false,
@@ -141,10 +141,10 @@ impl Known {
         let routes = lock(&app.overlay.routes);
         routes.ledger.as_ref()?;
         Some(Self {
-            peers: if copied { Arc::default() } else { Arc::clone(&routes.peers) },
+            peers: if duplicate { Arc::default() } else { Arc::clone(&routes.peers) },
             news,
             mtu: app.dataplane.mtu(),
-            early: !copied && app.life.started.elapsed() < SETTLE_AT_MOST,
+            early: !duplicate && app.life.started.elapsed() < SETTLE_AT_MOST,
             lacking: !routes.unknown.is_empty(),
             fallback,
             virtual_address,

@@ -114,7 +114,7 @@ impl MeshHandle {
     /// Told whenever this node has to give way to another machine with its identity, or
     /// need not any more.
     pub fn duplicate_identity(&self) -> watch::Receiver<Option<DuplicateIdentity>> {
-        self.state.duplicates.copied.subscribe()
+        self.state.duplicates.duplicate.subscribe()
     }
 
     /// True once some peer has let this node in for sure.

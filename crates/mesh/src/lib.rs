@@ -66,7 +66,7 @@ pub struct MeshConfig {
     /// `QUARANTINE`: the pods of a node that is not heard any more may live on for so long.
     pub quarantine: Duration,
     /// What an earlier life was told of another machine with this identity.
-    pub copied: Option<DuplicateIdentity>,
+    pub duplicate: Option<DuplicateIdentity>,
     /// Where nodes were in an earlier life of this agent.
     pub places: BTreeMap<NodeId, Vec<IpAddr>>,
 }
@@ -144,8 +144,8 @@ impl Mesh {
         config.targets.iter().for_each(|t| targets.add(t));
         let (swim, swim_inputs) = mpsc::channel(1024);
         let mut told = duplicate_identity::Verdicts::default();
-        if let Some(copied) = config.copied.clone() {
-            told.remember(copied, Instant::now());
+        if let Some(duplicate) = config.duplicate.clone() {
+            told.remember(duplicate, Instant::now());
         }
         let state = Arc::new(state::State {
             runtime: tokio::runtime::Handle::current(),
@@ -206,7 +206,7 @@ impl Mesh {
             duplicates: state::Duplicates {
                 holds: Mutex::default(),
                 told: Mutex::new(told),
-                copied: watch::Sender::new(config.copied),
+                duplicate: watch::Sender::new(config.duplicate),
                 let_in: AtomicBool::new(false),
             },
             journal: state::Journal::default(),

@@ -4,20 +4,16 @@
 //! they run the same over QUIC and in a test without a socket.
 
 use std::collections::BTreeMap;
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use weft_proto::frame::{Frame, FrameError};
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{Failure, NodeRecord};
 
 use crate::records::table::MAX_RECORDS;
-
-/// A boxed future, for traits that are used as objects.
-pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// What membership says of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

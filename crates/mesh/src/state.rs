@@ -137,7 +137,7 @@ pub(crate) struct Duplicates {
     /// Nodes that take this one for such a machine.
     pub(crate) told: Mutex<Verdicts>,
     /// What follows: whether this node has to give way.
-    pub(crate) copied: watch::Sender<Option<DuplicateIdentity>>,
+    pub(crate) duplicate: watch::Sender<Option<DuplicateIdentity>>,
     /// Some peer has let this node in, in this life.
     pub(crate) let_in: AtomicBool,
 }
@@ -231,7 +231,7 @@ impl State {
         let (vouching, quarantine) = (self.vouching(), *lock(&self.membership.quarantine));
         let mut told = lock(&self.duplicates.told);
         let now = told.verdict(self.own.me, &vouching, Instant::now(), quarantine);
-        self.duplicates.copied.send_if_modified(|before| {
+        self.duplicates.duplicate.send_if_modified(|before| {
             let differs = *before != now;
             if differs {
                 *before = now;

@@ -28,7 +28,7 @@ use weft_agent::nodes::peers::PeerBook;
 use weft_agent::nodes::publish_record::run;
 use weft_agent::pods::sweep::{GRACE, reclaim};
 use weft_cluster::consensus::{self, Consensus, ConsensusConfig, ConsensusHandle};
-use weft_cluster::identity::duplicate::{self, Guard, Standing};
+use weft_cluster::identity::duplicate::{self, Guard, IdentitySource};
 use weft_cluster::identity::session;
 use weft_cluster::leases::journal::Journal;
 use weft_cluster::leases::pending_transfers::PendingTransfers;
@@ -118,7 +118,7 @@ impl Agent {
                 ranges: if known { Vec::new() } else { facts.ranges.clone() },
                 ip: facts.ip,
                 targets: facts.targets,
-                copied: duplicate::recall(&state_dir),
+                duplicate: duplicate::recall(&state_dir),
                 quarantine: Duration::from_millis(world.schedule.quarantine_ms),
                 places: PeerBook::open(&state_dir).places(),
             },
@@ -158,7 +158,7 @@ impl Agent {
         let guard = Guard {
             node_name: facts.name,
             state_dir: state_dir.clone(),
-            mesh: Arc::clone(&mesh) as Arc<dyn Standing>,
+            mesh: Arc::clone(&mesh) as Arc<dyn IdentitySource>,
             consensus: consensus.clone(),
             ipam: Arc::clone(&ipam),
             was_off: !found.intact,

@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout};
 use weft_proto::frame::{Frame, Header};
 use weft_proto::id::{ClusterId, FoundingId, NodeId, RaftId};
 use weft_proto::wire::v1::{
-    Ack, Echo, Failure, Hello, LedgerHead, NodeRecord, Rumor, Standing, Swim as SwimFrame,
+    Ack, Echo, Failure, Hello, LedgerHead, MemberState, NodeRecord, Rumor, Swim as SwimFrame,
     SyncLeaves, SyncPart, SyncPartReply, SyncSummary,
 };
 
@@ -60,7 +60,7 @@ pub(crate) struct SimMeshConfig {
     /// Machines it is configured to know, by number: names, not addresses.
     pub(crate) targets: Vec<usize>,
     /// What an earlier life was told.
-    pub(crate) copied: Option<DuplicateIdentity>,
+    pub(crate) duplicate: Option<DuplicateIdentity>,
     /// For so long may the pods of a silent node be well.
     pub(crate) quarantine: Duration,
     /// Where nodes were in an earlier life.
@@ -125,7 +125,7 @@ struct Gossip {
     doubted: Mutex<BTreeSet<NodeId>>,
     exchanging: Semaphore,
     told: Mutex<Verdicts>,
-    copied: watch::Sender<Option<DuplicateIdentity>>,
+    duplicate: watch::Sender<Option<DuplicateIdentity>>,
 }
 
 /// How far the ledger is.
@@ -170,8 +170,8 @@ impl SimMesh {
         };
         let (swim, inputs) = mpsc::channel(1024);
         let mut told = Verdicts::default();
-        if let Some(copied) = config.copied.clone() {
-            told.remember(copied, Instant::now().into_std());
+        if let Some(duplicate) = config.duplicate.clone() {
+            told.remember(duplicate, Instant::now().into_std());
         }
         let mesh = Arc::new(Self {
             member: Membership {
@@ -201,7 +201,7 @@ impl SimMesh {
                 doubted: Mutex::default(),
                 exchanging: Semaphore::new(EXCHANGES),
                 told: Mutex::new(told),
-                copied: watch::Sender::new(config.copied),
+                duplicate: watch::Sender::new(config.duplicate),
             },
             ledger: Ledger {
                 head: Mutex::default(),
@@ -300,8 +300,10 @@ impl SimMesh {
         let alive = view.members.iter().filter(|(_, m)| m.liveness != Liveness::Dead);
         let alive = alive.map(|(node, _)| node.short()).collect::<Vec<_>>();
         let refused = lock(&self.member.refused).as_ref().map(|failure| failure.message.clone());
-        let copied = self.gossip.copied.borrow().is_some();
-        format!("connected {connected:?}, alive {alive:?}, refused {refused:?}, a copy: {copied}")
+        let duplicate = self.gossip.duplicate.borrow().is_some();
+        format!(
+            "connected {connected:?}, alive {alive:?}, refused {refused:?}, a copy: {duplicate}"
+        )
     }
 
     /// With which life of a node it has a connection, and where that is.

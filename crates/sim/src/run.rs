@@ -249,9 +249,10 @@ pub(super) fn look_at_uses(world: &World, one: Option<IpAddr>) {
     }
     uses.retain(|(_, address)| one.is_none_or(|one| one == *address));
     let identities = |n: usize| {
-        let copied = world.node(n).copy.map(|copy| *world.node(copy.of).identities.last().unwrap());
+        let duplicate =
+            world.node(n).copy.map(|copy| *world.node(copy.of).identities.last().unwrap());
         let own = world.node(n).identities.clone();
-        own.into_iter().chain(copied).collect::<Vec<_>>()
+        own.into_iter().chain(duplicate).collect::<Vec<_>>()
     };
     let ids: Vec<_> = world.numbers().map(identities).collect();
     world.checker.in_use(

@@ -196,7 +196,7 @@ pub struct SyncLeaves {
 
 /// What membership holds of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Standing {
+pub struct MemberState {
     /// Who.
     pub node: NodeId,
     /// Which life of it.
@@ -219,7 +219,7 @@ pub struct SyncPart {
     /// (node, incarnation, version) of every record in them.
     pub records: Vec<(NodeId, u64, u64)>,
     /// Membership in them, of nodes that have a record.
-    pub standings: Vec<Standing>,
+    pub member_states: Vec<MemberState>,
     /// How many members the asker takes for alive.
     pub alive: u32,
     /// Last ledger entry applied.
@@ -234,7 +234,7 @@ pub struct SyncPartReply {
     /// Newer there.
     pub wanted: Vec<NodeId>,
     /// Membership where it differs from the asker's.
-    pub standings: Vec<Standing>,
+    pub member_states: Vec<MemberState>,
     /// How many members the answerer takes for alive.
     pub alive: u32,
     /// Last ledger entry applied.

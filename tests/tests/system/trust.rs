@@ -119,7 +119,7 @@ fn everything() -> Result<Frame> {
         of: 1,
         leaves: vec![0],
         records: Vec::new(),
-        standings: Vec::new(),
+        member_states: Vec::new(),
         alive: 0,
         ledger: LedgerHead::default(),
     })?)

@@ -34,7 +34,7 @@ pub(super) struct Facts {
     /// See [`patience`].
     pub(super) patience: Duration,
     /// Another machine runs as this node, and this one has to give way.
-    pub(super) copied: bool,
+    pub(super) duplicate: bool,
     /// Some peer has let this node in for sure.
     pub(super) let_in: bool,
     /// Every other voter has said what it thinks of this node.
@@ -80,7 +80,7 @@ impl AdmissionState {
 
     /// How it goes on.
     pub(super) fn after(self, facts: &Facts) -> Self {
-        let is_back = self.stage == Stage::KeptOut && !facts.copied;
+        let is_back = self.stage == Stage::KeptOut && !facts.duplicate;
         // Meanwhile its blocks may have been taken from it.
         let doubts = is_back || (self.alone && facts.let_in);
         let met = if doubts { facts.age } else { self.met };
@@ -88,7 +88,7 @@ impl AdmissionState {
         let knows = facts.caught_up && !is_back;
         let learns = !knows && facts.age.saturating_sub(met) < CATCH_UP;
         let stage = match self.stage {
-            _ if facts.copied => Stage::KeptOut,
+            _ if facts.duplicate => Stage::KeptOut,
             Stage::Open if !doubts => Stage::Open,
             _ if facts.let_in && learns => Stage::Learning,
             _ if facts.let_in => Stage::Open,
@@ -132,7 +132,7 @@ mod tests {
             course = course.after(&Facts {
                 age: Duration::from_secs(*seconds),
                 patience,
-                copied: facts.contains("copied"),
+                duplicate: facts.contains("copied"),
                 let_in: facts.contains("let in"),
                 voters_heard: facts.contains("voters"),
                 caught_up: facts.contains("ledger"),

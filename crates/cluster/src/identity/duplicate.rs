@@ -41,10 +41,10 @@ pub fn recall(state_dir: &Path) -> Option<DuplicateIdentity> {
     files::read_json_or_none(&path, "it counts as absent")
 }
 
-fn keep(state_dir: &Path, copied: Option<&DuplicateIdentity>) -> std::io::Result<()> {
+fn keep(state_dir: &Path, duplicate: Option<&DuplicateIdentity>) -> std::io::Result<()> {
     let path = state_dir.join(FILE);
-    match copied {
-        Some(copied) => files::replace_json(&path, copied),
+    match duplicate {
+        Some(duplicate) => files::replace_json(&path, duplicate),
         None => match files::remove(&path) {
             Err(e) if e.kind() != ErrorKind::NotFound => Err(e),
             _ => Ok(()),
@@ -90,16 +90,16 @@ impl Kept {
 }
 
 /// The sentence of everything that is refused for it.
-fn refusal(node: &str, copied: &DuplicateIdentity) -> String {
+fn refusal(node: &str, duplicate: &DuplicateIdentity) -> String {
     format!(
         "node `{node}` gives out no addresses here: another machine runs with a copy of its state \
          directory, and the pods of both would get the same ones. LogDedup by {}; {HINT}",
-        copied.message
+        duplicate.message
     )
 }
 
 /// What others think of this node.
-pub trait Standing: Send + Sync {
+pub trait IdentitySource: Send + Sync {
     /// Told whenever this node has to give way to another machine, or need not any more.
     fn duplicate_identity(&self) -> watch::Receiver<Option<DuplicateIdentity>>;
     /// Some peer has let this node in for sure.
@@ -108,7 +108,7 @@ pub trait Standing: Send + Sync {
     fn peers_with_verdict(&self) -> BTreeSet<NodeId>;
 }
 
-impl Standing for MeshHandle {
+impl IdentitySource for MeshHandle {
     fn duplicate_identity(&self) -> watch::Receiver<Option<DuplicateIdentity>> {
         Self::duplicate_identity(self)
     }
@@ -129,7 +129,7 @@ pub struct Guard {
     /// `STATE_DIR`.
     pub state_dir: PathBuf,
     /// What the others say.
-    pub mesh: Arc<dyn Standing>,
+    pub mesh: Arc<dyn IdentitySource>,
     /// The votes of this node.
     pub consensus: ConsensusHandle,
     /// The addresses of this node.
@@ -157,11 +157,11 @@ impl Guard {
         others.is_some_and(|others| others.iter().all(|node| words.contains(node)))
     }
 
-    fn facts(&self, age: Duration, copied: bool) -> Facts {
+    fn facts(&self, age: Duration, duplicate: bool) -> Facts {
         Facts {
             age,
             patience: patience(self.was_off, &self.consensus.ledger(), machine::now_ms()),
-            copied,
+            duplicate,
             let_in: self.mesh.is_admitted(),
             voters_heard: self.all_voters_heard(),
             caught_up: self.consensus.has_caught_up(),
@@ -171,12 +171,12 @@ impl Guard {
     /// Runs as long as the agent. `show` is told of every change.
     pub async fn run(self, show: impl Fn(Option<&DuplicateIdentity>)) {
         let start = Instant::now();
-        let mut copied = self.mesh.duplicate_identity();
+        let mut duplicate = self.mesh.duplicate_identity();
         let mut admission = AdmissionState::new(self.ipam.gate() == Gate::Asking);
         let mut shown = None;
         let mut kept = Kept::default();
         loop {
-            let now = copied.borrow_and_update().clone();
+            let now = duplicate.borrow_and_update().clone();
             let facts = self.facts(start.elapsed(), now.is_some());
             let before = admission.stage;
             admission = admission.after(&facts);
@@ -194,7 +194,7 @@ impl Guard {
             }
             self.consensus.set_silent(admission.is_silent());
             let gate = match (&now, admission.stage) {
-                (Some(copied), _) => Gate::Closed(refusal(&self.node_name, copied)),
+                (Some(duplicate), _) => Gate::Closed(refusal(&self.node_name, duplicate)),
                 (None, Stage::Open) => Gate::Open,
                 (None, _) => Gate::Asking,
             };
@@ -205,7 +205,7 @@ impl Guard {
                 show(now.as_ref());
                 shown = Some(now.clone());
             }
-            let by = now.as_ref().map(|copied| copied.by);
+            let by = now.as_ref().map(|duplicate| duplicate.by);
             let mut due = kept.due(by, Instant::now()).filter(|_| admission.stage != Stage::Asking);
             if due.is_some_and(|at| at <= Instant::now()) {
                 let (dir, what) = (self.state_dir.clone(), now);
@@ -221,7 +221,7 @@ impl Guard {
             }
             let pause = admission.pause();
             tokio::select! {
-                changed = copied.changed() => if changed.is_err() { return },
+                changed = duplicate.changed() => if changed.is_err() { return },
                 () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
                 () = tokio::time::sleep_until(due.unwrap_or(start)), if due.is_some() => {}
             }
@@ -249,7 +249,7 @@ mod tests {
     /// What peers say of this node, and whether one lets it in.
     struct Peers(watch::Sender<Option<DuplicateIdentity>>, AtomicBool);
 
-    impl Standing for Peers {
+    impl IdentitySource for Peers {
         fn duplicate_identity(&self) -> watch::Receiver<Option<DuplicateIdentity>> {
             self.0.subscribe()
         }
@@ -282,8 +282,8 @@ mod tests {
         let mut node = world.node(1, Founding::Observer);
         world.start(&mut node).await.unwrap();
         let peer = NodeId([3; 16]);
-        let copied = DuplicateIdentity { by: peer, message: "`n3` at 192.0.2.3: no".into() };
-        let mesh = Arc::new(Peers(watch::Sender::new(Some(copied)), true.into()));
+        let duplicate = DuplicateIdentity { by: peer, message: "`n3` at 192.0.2.3: no".into() };
+        let mesh = Arc::new(Peers(watch::Sender::new(Some(duplicate)), true.into()));
         let guard = guard(&node, Arc::clone(&mesh), true);
         let (consensus, ipam) = (guard.consensus.clone(), Arc::clone(&guard.ipam));
         let cluster = Some(ClusterId([7; 16]));
@@ -375,16 +375,16 @@ mod tests {
     fn it_is_remembered_until_it_is_over() {
         let dir = TempDir::new();
         assert_eq!(recall(&dir), None);
-        let copied =
+        let duplicate =
             DuplicateIdentity { by: NodeId([3; 16]), message: "`n2` at 192.0.2.2: no".into() };
-        keep(&dir, Some(&copied)).unwrap();
-        assert_eq!(recall(&dir).as_ref(), Some(&copied));
+        keep(&dir, Some(&duplicate)).unwrap();
+        assert_eq!(recall(&dir).as_ref(), Some(&duplicate));
         keep(&dir, None).unwrap();
         keep(&dir, None).unwrap();
         assert_eq!(recall(&dir), None);
         std::fs::write(dir.join(FILE), "{").unwrap();
         assert_eq!(recall(&dir), None, "spoilt: as if it had not been");
-        let text = refusal("n1", &copied);
+        let text = refusal("n1", &duplicate);
         for part in ["`n1`", "192.0.2.2", "NODE_NAME", "STATE_DIR"] {
             assert!(text.contains(part), "{text}");
         }

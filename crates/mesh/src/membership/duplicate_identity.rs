@@ -141,8 +141,8 @@ impl Verdicts {
     }
 
     /// What an earlier life of this agent was told.
-    pub fn remember(&mut self, copied: DuplicateIdentity, now: Instant) {
-        let DuplicateIdentity { by, message } = copied;
+    pub fn remember(&mut self, duplicate: DuplicateIdentity, now: Instant) {
+        let DuplicateIdentity { by, message } = duplicate;
         self.0.insert(by, Verdict { message, at: now, remembered: true });
     }
 
@@ -279,7 +279,7 @@ mod tests {
         let says = |told: &mut Verdicts, by: u8| told.refused(node(by), format!("by {by}"), start);
         let verdict = |told: &mut Verdicts, vouching: &[u8], at: Instant| {
             let vouching: Vec<_> = vouching.iter().map(|n| (node(*n), later)).collect();
-            told.verdict(X, &vouching, at, REST).map(|copied| copied.by)
+            told.verdict(X, &vouching, at, REST).map(|duplicate| duplicate.by)
         };
         let mut told = Verdicts::default();
         assert_eq!(verdict(&mut told, &[], later), None, "alone, and nobody has said anything");

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use foca::{Identity, Member, State};
 use weft_proto::id::NodeId;
-use weft_proto::wire::v1::Standing;
+use weft_proto::wire::v1::MemberState;
 
 use crate::membership::codec::SwimId;
 use crate::membership::member_table::MemberTable;
@@ -16,12 +16,12 @@ use crate::net::Liveness;
 use crate::records::digest;
 
 /// All members, this node included.
-pub struct Roll {
+pub struct MemberIndex {
     /// This life of this node. The library may also list an earlier one, which was declared dead by
     /// mistake. That entry is left out: other nodes do not have it, so their views would never be
     /// equal to this one.
     me: SwimId,
-    standings: MemberTable,
+    member_states: MemberTable,
     /// Members that did not answer, and may still refute.
     suspects: BTreeSet<NodeId>,
     /// Exclusive or of the hashes of all members.
@@ -29,9 +29,9 @@ pub struct Roll {
 }
 
 /// What other nodes are told of a member.
-fn standing(member: &Member<SwimId>) -> Standing {
+fn member_state(member: &Member<SwimId>) -> MemberState {
     let id = member.id();
-    Standing {
+    MemberState {
         node: id.node,
         session: id.session,
         rejoins: id.rejoins,
@@ -53,15 +53,15 @@ fn hash(member: &Member<SwimId>) -> u64 {
 }
 
 fn hash_of_own(me: SwimId) -> u64 {
-    digest::of_standing(&standing(&Member::alive(me)))
+    digest::of_member_state(&member_state(&Member::alive(me)))
 }
 
-impl Roll {
+impl MemberIndex {
     /// Only this node.
     pub(crate) fn new(me: SwimId) -> Self {
         Self {
             me,
-            standings: MemberTable::from_iter([standing(&Member::alive(me))]),
+            member_states: MemberTable::from_iter([member_state(&Member::alive(me))]),
             suspects: BTreeSet::new(),
             sum: hash_of_own(me),
         }
@@ -72,7 +72,7 @@ impl Roll {
         let is_new = me != self.me;
         if is_new {
             self.sum ^= hash_of_own(self.me) ^ hash_of_own(me);
-            self.standings.set(standing(&Member::alive(me)));
+            self.member_states.set(member_state(&Member::alive(me)));
             self.me = me;
         }
         is_new
@@ -87,12 +87,12 @@ impl Roll {
             if member.state() == State::Suspect {
                 suspects.insert(member.id().node);
             }
-            standing(member)
+            member_state(member)
         });
-        let standings: MemberTable = others.chain([standing(&Member::alive(me))]).collect();
+        let member_states: MemberTable = others.chain([member_state(&Member::alive(me))]).collect();
         // Who shares the list need not get another one that says the same.
-        if standings[..] != self.standings[..] {
-            self.standings = standings;
+        if member_states[..] != self.member_states[..] {
+            self.member_states = member_states;
         }
         (self.suspects, self.sum) = (suspects, sum);
     }
@@ -101,7 +101,7 @@ impl Roll {
     pub(crate) fn is_of<'a>(&self, members: impl Iterator<Item = &'a Member<SwimId>>) -> bool {
         let mut anew = Self::new(self.me);
         anew.renew(members);
-        anew.standings[..] == self.standings[..]
+        anew.member_states[..] == self.member_states[..]
             && (&anew.suspects, anew.sum) == (&self.suspects, self.sum)
     }
 
@@ -124,9 +124,9 @@ impl Roll {
                 if member.state() == State::Suspect {
                     self.suspects.insert(node);
                 }
-                self.standings.set(standing(member));
+                self.member_states.set(member_state(member));
             }
-            None => self.standings.remove(node),
+            None => self.member_states.remove(node),
         }
     }
 
@@ -145,10 +145,10 @@ impl Roll {
         }
     }
 
-    fn state(&self, standing: &Standing) -> State {
-        if standing.down {
+    fn state(&self, member_state: &MemberState) -> State {
+        if member_state.down {
             State::Down
-        } else if self.suspects.contains(&standing.node) {
+        } else if self.suspects.contains(&member_state.node) {
             State::Suspect
         } else {
             State::Alive
@@ -157,9 +157,9 @@ impl Roll {
 
     /// Another member, as the library has it.
     pub(crate) fn member(&self, node: NodeId) -> Option<Member<SwimId>> {
-        let standing = self.standings.of(node).filter(|_| node != self.me.node)?;
-        let id = SwimId { node, session: standing.session, rejoins: standing.rejoins };
-        Some(Member::new(id, standing.incarnation, self.state(standing)))
+        let member_state = self.member_states.of(node).filter(|_| node != self.me.node)?;
+        let id = SwimId { node, session: member_state.session, rejoins: member_state.rejoins };
+        Some(Member::new(id, member_state.incarnation, self.state(member_state)))
     }
 
     /// Another member, if it is alive or suspect.
@@ -170,27 +170,28 @@ impl Roll {
 
     /// True for all nodes that the library knows, dead ones and this node included.
     pub fn contains(&self, node: &NodeId) -> bool {
-        self.standings.of(*node).is_some()
+        self.member_states.of(*node).is_some()
     }
 
     /// All members but this node, and what is thought of them.
     pub(crate) fn liveness(&self) -> BTreeMap<NodeId, Liveness> {
-        let others = self.standings.iter().filter(|standing| standing.node != self.me.node);
+        let others =
+            self.member_states.iter().filter(|member_state| member_state.node != self.me.node);
         others
-            .map(|standing| {
-                let liveness = match self.state(standing) {
+            .map(|member_state| {
+                let liveness = match self.state(member_state) {
                     State::Alive => Liveness::Alive,
                     State::Suspect => Liveness::Suspect,
                     State::Down => Liveness::Dead,
                 };
-                (standing.node, liveness)
+                (member_state.node, liveness)
             })
             .collect()
     }
 
     /// How all members stand.
-    pub(crate) fn standings(&self) -> &MemberTable {
-        &self.standings
+    pub(crate) fn member_states(&self) -> &MemberTable {
+        &self.member_states
     }
 
     /// Another number whenever a member, or what is thought of it, is another.
@@ -262,8 +263,8 @@ mod tests {
             let mut swim = Swim::new(NodeId([ME; 16]), 5, 1);
             if many {
                 let others: Vec<Told> = (2..40).map(|node| (node, 5, 0, 0, 0)).collect();
-                let standings = others.iter().map(|t| standing(&member(t))).collect();
-                let input = Input::MemberTable { from: NodeId([2; 16]), alive: 39, standings };
+                let member_states = others.iter().map(|t| member_state(&member(t))).collect();
+                let input = Input::MemberTable { from: NodeId([2; 16]), alive: 39, member_states };
                 swim.handle(now, input).unwrap();
                 prop_assert!(swim.is_noted());
             }
@@ -276,8 +277,8 @@ mod tests {
                     2 => Input::Silent(node),
                     3 => Input::NewLife(from.id().session),
                     4 | 5 => {
-                        let standings = all.iter().map(|t| standing(&member(t))).collect();
-                        Input::MemberTable { from: node, alive: kind.into(), standings }
+                        let member_states = all.iter().map(|t| member_state(&member(t))).collect();
+                        Input::MemberTable { from: node, alive: kind.into(), member_states }
                     }
                     6 => Input::Packet(node, packet(&from, *from.id(), kind, &all)),
                     7 => {

@@ -5,12 +5,12 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use weft_proto::id::NodeId;
-use weft_proto::wire::v1::Standing;
+use weft_proto::wire::v1::MemberState;
 
-/// One standing for each node. A clone shares the list until one of the two changes.
+/// One state for each node. A clone shares the list until one of the two changes.
 #[derive(Debug, Clone, Default)]
 pub struct MemberTable {
-    all: Arc<Vec<Standing>>,
+    all: Arc<Vec<MemberState>>,
     /// The place after the one found last: who asks for all in their order need not search.
     next: Cell<usize>,
 }
@@ -20,8 +20,8 @@ impl MemberTable {
     fn place(&self, node: NodeId) -> Result<usize, usize> {
         let next = self.next.get();
         let place = match self.all.get(next) {
-            Some(standing) if standing.node == node => Ok(next),
-            _ => self.all.binary_search_by_key(&node, |standing| standing.node),
+            Some(member_state) if member_state.node == node => Ok(next),
+            _ => self.all.binary_search_by_key(&node, |member_state| member_state.node),
         };
         self.next.set(match place {
             Ok(found) => found + 1,
@@ -31,17 +31,17 @@ impl MemberTable {
     }
 
     /// That of one node.
-    pub(crate) fn of(&self, node: NodeId) -> Option<&Standing> {
+    pub(crate) fn of(&self, node: NodeId) -> Option<&MemberState> {
         self.place(node).ok().and_then(|place| self.all.get(place))
     }
 
     /// Puts it in the place of what was said of its node before.
-    pub(crate) fn set(&mut self, standing: Standing) {
-        let place = self.place(standing.node);
+    pub(crate) fn set(&mut self, member_state: MemberState) {
+        let place = self.place(member_state.node);
         let all = Arc::make_mut(&mut self.all);
         match place {
-            Ok(place) => all[place] = standing,
-            Err(place) => all.insert(place, standing),
+            Ok(place) => all[place] = member_state,
+            Err(place) => all.insert(place, member_state),
         }
     }
 
@@ -54,18 +54,18 @@ impl MemberTable {
 }
 
 impl Deref for MemberTable {
-    type Target = [Standing];
+    type Target = [MemberState];
 
-    fn deref(&self) -> &[Standing] {
+    fn deref(&self) -> &[MemberState] {
         &self.all
     }
 }
 
-impl FromIterator<Standing> for MemberTable {
-    fn from_iter<I: IntoIterator<Item = Standing>>(standings: I) -> Self {
-        let mut all: Vec<Standing> = standings.into_iter().collect();
-        all.sort_by_key(|standing| standing.node);
-        all.dedup_by_key(|standing| standing.node);
+impl FromIterator<MemberState> for MemberTable {
+    fn from_iter<I: IntoIterator<Item = MemberState>>(member_states: I) -> Self {
+        let mut all: Vec<MemberState> = member_states.into_iter().collect();
+        all.sort_by_key(|member_state| member_state.node);
+        all.dedup_by_key(|member_state| member_state.node);
         Self { all: Arc::new(all), next: Cell::default() }
     }
 }
@@ -78,8 +78,8 @@ mod tests {
 
     use super::*;
 
-    fn standing(node: u8, session: u64) -> Standing {
-        Standing { node: NodeId([node; 16]), session, rejoins: 0, incarnation: 0, down: false }
+    fn member_state(node: u8, session: u64) -> MemberState {
+        MemberState { node: NodeId([node; 16]), session, rejoins: 0, incarnation: 0, down: false }
     }
 
     proptest! {
@@ -90,13 +90,13 @@ mod tests {
         ) {
             let first: BTreeMap<u8, u64> = first.into_iter().collect();
             let mut all: MemberTable =
-                first.iter().rev().map(|(node, session)| standing(*node, *session)).collect();
+                first.iter().rev().map(|(node, session)| member_state(*node, *session)).collect();
             let mut expected = first;
             for (what, node, session) in steps {
                 let (shared, before) = (all.clone(), all.to_vec());
                 match what {
                     0 => {
-                        all.set(standing(node, session));
+                        all.set(member_state(node, session));
                         expected.insert(node, session);
                     }
                     1 => {

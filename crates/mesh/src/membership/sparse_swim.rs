@@ -14,12 +14,12 @@ use rand10::rngs::SmallRng;
 use rand10::seq::{IteratorRandom, SliceRandom};
 use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
-use weft_proto::wire::v1::Standing;
+use weft_proto::wire::v1::MemberState;
 
 use super::swim::{MOST, Swim, config};
 use crate::dialling::density::{ACTIVE, FULL_MESH};
 use crate::membership::codec::{SwimCodec, SwimId};
-use crate::membership::member_index::Roll;
+use crate::membership::member_index::MemberIndex;
 use crate::membership::member_table::MemberTable;
 
 /// Time between two probes of a random member. Neighbours notice a death sooner: this is for
@@ -51,10 +51,14 @@ impl FarProbe {
     }
 }
 
-fn member(standing: &Standing) -> Member<SwimId> {
-    let id = SwimId { node: standing.node, session: standing.session, rejoins: standing.rejoins };
-    let state = if standing.down { State::Down } else { State::Alive };
-    Member::new(id, standing.incarnation, state)
+fn member(member_state: &MemberState) -> Member<SwimId> {
+    let id = SwimId {
+        node: member_state.node,
+        session: member_state.session,
+        rejoins: member_state.rejoins,
+    };
+    let state = if member_state.down { State::Down } else { State::Alive };
+    Member::new(id, member_state.incarnation, state)
 }
 
 impl Swim {
@@ -116,7 +120,7 @@ impl Swim {
         }
         let mut neighbours: Vec<NodeId> = self.peers.connected.keys().copied().collect();
         neighbours.shuffle(&mut self.next_rng());
-        let Some(neighbour) = neighbours.iter().find_map(|node| self.roll.living(*node)) else {
+        let Some(neighbour) = neighbours.iter().find_map(|node| self.index.living(*node)) else {
             return (to.node, data.to_vec());
         };
         header.dst = neighbour;
@@ -142,7 +146,7 @@ impl Swim {
     /// probes of all members decide the rest. Elsewhere hardly anybody probes it, so its time to
     /// refute is measured here: see [`Self::judge_accused`].
     pub(crate) fn accuse(&mut self, now: Instant, node: NodeId) -> Result<(), String> {
-        let Some(m) = self.roll.member(node).filter(|m| m.state() != State::Down) else {
+        let Some(m) = self.index.member(node).filter(|m| m.state() != State::Down) else {
             return Ok(());
         };
         if self.is_sparse() {
@@ -175,7 +179,7 @@ impl Swim {
             self.peers.accused.remove(id);
         }
         let still = due.into_iter().filter(|(id, incarnation)| {
-            self.roll.member(id.node) == Some(Member::new(*id, *incarnation, State::Suspect))
+            self.index.member(id.node) == Some(Member::new(*id, *incarnation, State::Suspect))
         });
         let dead: Vec<_> =
             still.map(|(id, incarnation)| Member::new(id, incarnation, State::Down)).collect();
@@ -197,25 +201,25 @@ impl Swim {
         &mut self,
         from: NodeId,
         alive: u32,
-        standings: &[Standing],
+        member_states: &[MemberState],
     ) -> Result<(), String> {
         let me = self.me();
         // Lives of members that only this node, or only the peer, holds for dead.
         let (mut dead_here, mut dead_there) = (Vec::new(), Vec::new());
         let mut news = Vec::new();
-        for told in standings.iter().map(member) {
-            let known = self.roll.member(told.id().node).filter(|known| known.id() == told.id());
+        for told in member_states.iter().map(member) {
+            let known = self.index.member(told.id().node).filter(|known| known.id() == told.id());
             match known.map(|known| (known.state(), told.state())) {
                 Some((State::Down, State::Alive)) => dead_here.push(*told.id()),
                 Some((State::Alive | State::Suspect, State::Down)) => dead_there.push(*told.id()),
                 _ => {}
             }
-            if self.roll.is_news(&told) {
+            if self.index.is_news(&told) {
                 news.push(told);
             }
         }
         if self.foca.iter_membership_state().len() + news.len() > MOST {
-            news.retain(|told| self.roll.contains(&told.id().node));
+            news.retain(|told| self.index.contains(&told.id().node));
         }
         let here = self.living() + 1;
         let there = usize::try_from(alive).unwrap_or(usize::MAX);
@@ -227,7 +231,7 @@ impl Swim {
         let speaks = |ids: &[SwimId]| ids.iter().any(|id| speaking.contains(&id.node));
         if dead_here.len() >= many && larger {
             if speaks(&dead_here) {
-                return self.begin_anew(from, standings);
+                return self.begin_anew(from, member_states);
             }
             // Those that answer will be among the speaking at the next comparison.
             for id in dead_here.iter().copied().sample(&mut self.next_rng(), ASKED) {
@@ -249,21 +253,22 @@ impl Swim {
     }
 
     /// Replaces the whole state by the view of a peer, and joins as a new life of this node.
-    fn begin_anew(&mut self, from: NodeId, standings: &[Standing]) -> Result<(), String> {
+    fn begin_anew(&mut self, from: NodeId, member_states: &[MemberState]) -> Result<(), String> {
         let before = self.me();
         let id = SwimId { rejoins: before.rejoins.wrapping_add(1), ..before };
-        let size = u32::try_from(standings.len()).unwrap_or(u32::MAX).max(8);
+        let size = u32::try_from(member_states.len()).unwrap_or(u32::MAX).max(8);
         self.seed = self.seed.wrapping_add(1);
         self.foca = Foca::new(id, config(size), SmallRng::seed_from_u64(self.seed), SwimCodec);
         self.out = AccumulatingRuntime::new();
-        self.roll = Roll::new(id);
+        self.index = MemberIndex::new(id);
         self.timers.clear();
         self.peers.accused.clear();
         (self.gossip, self.probe, self.asked) = (None, None, None);
-        let others: Vec<_> = standings.iter().filter(|s| s.node != id.node).map(member).collect();
+        let others: Vec<_> =
+            member_states.iter().filter(|s| s.node != id.node).map(member).collect();
         self.learn(&others, false)?;
         // The others hear of this life by any packet of it.
-        let peer = standings.iter().find(|s| s.node == from).map(|s| *member(s).id());
+        let peer = member_states.iter().find(|s| s.node == from).map(|s| *member(s).id());
         let session = self.peers.connected.get(&from).copied().unwrap_or(0);
         let peer = peer.unwrap_or(SwimId { node: from, session, rejoins: 0 });
         self.foca.announce(peer, &mut self.out).map_err(|e| e.to_string())
@@ -271,7 +276,7 @@ impl Swim {
 
     /// Another number whenever a member, or what is thought of it, is another.
     pub fn fingerprint(&self) -> u64 {
-        self.roll.sum()
+        self.index.sum()
     }
 
     /// How many other members are alive or suspect.
@@ -280,13 +285,13 @@ impl Swim {
     }
 
     /// All nodes that the library knows, dead ones and this node included.
-    pub fn known_members(&self) -> &Roll {
-        &self.roll
+    pub fn known_members(&self) -> &MemberIndex {
+        &self.index
     }
 
     /// This node's view of the membership, itself included.
-    pub fn standings(&self) -> MemberTable {
-        self.roll.standings().clone()
+    pub fn member_states(&self) -> MemberTable {
+        self.index.member_states().clone()
     }
 }
 
@@ -304,19 +309,19 @@ mod tests {
         NodeId([n; 16])
     }
 
-    fn standing(n: u8, down: bool) -> Standing {
-        Standing { node: id(n), session: 5, rejoins: 0, incarnation: 0, down }
+    fn member_state(n: u8, down: bool) -> MemberState {
+        MemberState { node: id(n), session: 5, rejoins: 0, incarnation: 0, down }
     }
 
-    fn standings(from: NodeId, alive: u8, down: bool) -> Input {
-        let standings = (2..=MANY).map(|n| standing(n, down)).collect();
-        Input::MemberTable { from, alive: alive.into(), standings }
+    fn member_states(from: NodeId, alive: u8, down: bool) -> Input {
+        let member_states = (2..=MANY).map(|n| member_state(n, down)).collect();
+        Input::MemberTable { from, alive: alive.into(), member_states }
     }
 
     /// Node 1 among a hundred, connected to 2, 3 and 4.
     fn among_many(now: Instant) -> Swim {
         let mut swim = Swim::new(id(1), 5, 9);
-        swim.handle(now, standings(id(2), MANY, false)).unwrap();
+        swim.handle(now, member_states(id(2), MANY, false)).unwrap();
         swim.greet(now, &[]);
         for n in 2..=4 {
             swim.handle(now, Input::Connected(id(n), 5)).unwrap();
@@ -373,8 +378,8 @@ mod tests {
             assert_eq!(swim.liveness()[&id(3)], Liveness::Suspect);
             let (now, _) = run(&mut swim, start, Duration::from_secs(1));
             if refutes {
-                let standings = vec![Standing { incarnation: 1, ..standing(3, false) }];
-                let input = Input::MemberTable { from: id(2), alive: MANY.into(), standings };
+                let member_states = vec![MemberState { incarnation: 1, ..member_state(3, false) }];
+                let input = Input::MemberTable { from: id(2), alive: MANY.into(), member_states };
                 swim.handle(now, input).unwrap();
             }
             run(&mut swim, now, Duration::from_secs(10));
@@ -387,13 +392,13 @@ mod tests {
     fn who_was_cut_off_begins_anew_and_buries_nobody() {
         let now = Instant::now();
         let mut alone = Swim::new(id(1), 5, 9);
-        alone.handle(now, standings(id(2), 1, true)).unwrap();
+        alone.handle(now, member_states(id(2), 1, true)).unwrap();
         assert_eq!(alone.living(), 0);
-        alone.handle(now, standings(id(2), MANY, false)).unwrap();
+        alone.handle(now, member_states(id(2), MANY, false)).unwrap();
         assert_eq!(alone.living(), usize::from(MANY) - 1);
         assert_eq!(alone.me().rejoins, 1, "the others think it dead");
         let mut rest = among_many(now);
-        rest.handle(now, standings(id(2), 1, true)).unwrap();
+        rest.handle(now, member_states(id(2), 1, true)).unwrap();
         assert_eq!(rest.living(), usize::from(MANY) - 1);
         assert_eq!(rest.me().rejoins, 0);
     }
@@ -402,13 +407,13 @@ mod tests {
     #[test]
     fn who_knows_of_many_deaths_is_not_talked_out_of_them_and_convinces_the_others() {
         let now = Instant::now();
-        let half = |down| (50..=MANY).map(|n| standing(n, down)).collect::<Vec<_>>();
-        let tell = |swim: &mut Swim, alive, standings| {
-            swim.handle(now, Input::MemberTable { from: id(2), alive, standings }).unwrap();
+        let half = |down| (50..=MANY).map(|n| member_state(n, down)).collect::<Vec<_>>();
+        let tell = |swim: &mut Swim, alive, member_states| {
+            swim.handle(now, Input::MemberTable { from: id(2), alive, member_states }).unwrap();
             while swim.poll().is_some() {}
         };
         let mut knows = among_many(now);
-        tell(&mut knows, 100, vec![standing(40, false)]);
+        tell(&mut knows, 100, vec![member_state(40, false)]);
         knows.learn(&half(true).iter().map(member).collect::<Vec<_>>(), false).unwrap();
         tell(&mut knows, MANY.into(), half(false));
         assert_eq!((knows.living(), knows.me().rejoins), (48, 0), "who is late is no other part");
@@ -429,10 +434,11 @@ mod tests {
     fn the_dead_are_asked_when_others_take_them_for_alive() {
         let now = Instant::now();
         let mut swim = among_many(now);
-        let half = |down| (50..=MANY).map(|n| standing(n, down)).collect::<Vec<_>>();
+        let half = |down| (50..=MANY).map(|n| member_state(n, down)).collect::<Vec<_>>();
         swim.learn(&half(true).iter().map(member).collect::<Vec<_>>(), false).unwrap();
         while swim.poll().is_some() {}
-        let input = Input::MemberTable { from: id(2), alive: MANY.into(), standings: half(false) };
+        let input =
+            Input::MemberTable { from: id(2), alive: MANY.into(), member_states: half(false) };
         swim.handle(now, input).unwrap();
         let asked: BTreeSet<_> = std::iter::from_fn(|| swim.poll()).map(|(to, _)| to).collect();
         assert_eq!(asked.iter().filter(|to| to.0[0] >= 50).count(), ASKED, "{asked:?}");
@@ -447,23 +453,23 @@ mod tests {
         let ghost = |n: usize| {
             let mut node = [0xee; 16];
             node[..8].copy_from_slice(&n.to_be_bytes());
-            Standing { node: NodeId(node), ..standing(0, false) }
+            MemberState { node: NodeId(node), ..member_state(0, false) }
         };
-        let tell = |swim: &mut Swim, standings| {
-            let input = Input::MemberTable { from: id(2), alive: MANY.into(), standings };
+        let tell = |swim: &mut Swim, member_states| {
+            let input = Input::MemberTable { from: id(2), alive: MANY.into(), member_states };
             swim.handle(now, input).unwrap();
         };
         let room = MOST - known(&swim);
         tell(&mut swim, (0..room).map(ghost).collect());
         assert_eq!(known(&swim), MOST);
-        tell(&mut swim, vec![ghost(MOST), standing(7, true)]);
-        let src = *member(&standing(2, false)).id();
+        tell(&mut swim, vec![ghost(MOST), member_state(7, true)]);
+        let src = *member(&member_state(2, false)).id();
         let header = Header { src, src_incarnation: 0, dst: swim.me(), message: Message::Gossip };
         let mut packet = Vec::new();
         SwimCodec.encode_header(&header, &mut packet).unwrap();
         packet.extend(3_u16.to_be_bytes());
         let suspect = Member::new(swim.me(), 0, State::Suspect);
-        for told in [member(&ghost(MOST)), member(&standing(8, true)), suspect] {
+        for told in [member(&ghost(MOST)), member(&member_state(8, true)), suspect] {
             SwimCodec.encode_member(&told, &mut packet).unwrap();
         }
         swim.handle(now, Input::Packet(id(2), packet)).unwrap();
@@ -480,8 +486,9 @@ mod tests {
         let now = Instant::now();
         let mut swim = among_many(now);
         let before = swim.fingerprint();
-        let news = vec![standing(7, true), standing(1, true)];
-        swim.handle(now, Input::MemberTable { from: id(2), alive: 99, standings: news }).unwrap();
+        let news = vec![member_state(7, true), member_state(1, true)];
+        swim.handle(now, Input::MemberTable { from: id(2), alive: 99, member_states: news })
+            .unwrap();
         assert_eq!(swim.liveness()[&id(7)], Liveness::Dead);
         assert_eq!(swim.me().rejoins, 1);
         assert_ne!(swim.fingerprint(), before);
@@ -493,12 +500,13 @@ mod tests {
         let now = Instant::now();
         let mut swim = among_many(now);
         for _ in 0..2 {
-            let news = vec![standing(1, true)];
-            swim.handle(now, Input::MemberTable { from: id(2), alive: 99, standings: news })
+            let news = vec![member_state(1, true)];
+            swim.handle(now, Input::MemberTable { from: id(2), alive: 99, member_states: news })
                 .unwrap();
         }
-        let own: Vec<_> = swim.standings().iter().copied().filter(|s| s.node == id(1)).collect();
-        assert_eq!(own, [Standing { rejoins: 1, ..standing(1, false) }]);
+        let own: Vec<_> =
+            swim.member_states().iter().copied().filter(|s| s.node == id(1)).collect();
+        assert_eq!(own, [MemberState { rejoins: 1, ..member_state(1, false) }]);
         assert!(!swim.liveness().contains_key(&id(1)));
     }
 }

@@ -13,10 +13,10 @@ use rand10::SeedableRng;
 use rand10::rngs::SmallRng;
 use weft_host::collections::CollectTree;
 use weft_proto::id::NodeId;
-use weft_proto::wire::v1::Standing;
+use weft_proto::wire::v1::MemberState;
 
 use crate::membership::codec::{COUNT, HEADER, MEMBER, SwimCodec, SwimId};
-use crate::membership::member_index::Roll;
+use crate::membership::member_index::MemberIndex;
 use crate::membership::news::sifted;
 use crate::membership::sparse_swim::FarProbe;
 use crate::membership::timer::TimerEntry;
@@ -59,7 +59,7 @@ pub enum Input {
         /// How many live by its count.
         alive: u32,
         /// What it says of each.
-        standings: Vec<Standing>,
+        member_states: Vec<MemberState>,
     },
     /// This node must appear in a newer life (its clock ran backwards).
     NewLife(u64),
@@ -105,7 +105,7 @@ pub struct Swim {
     pub(crate) asked: Option<u8>,
     pub(crate) seed: u64,
     /// What the library knows.
-    pub(crate) roll: Roll,
+    pub(crate) index: MemberIndex,
     seq: u64,
     sized_for: u32,
     left: bool,
@@ -149,7 +149,7 @@ impl Swim {
             probed: false,
             asked: None,
             seed,
-            roll: Roll::new(id),
+            index: MemberIndex::new(id),
             seq: 0,
             sized_for: 8,
             left: false,
@@ -193,7 +193,9 @@ impl Swim {
                 self.peers.silent.insert(node);
                 self.accuse(now, node)
             }
-            Input::MemberTable { from, alive, standings } => self.compare(from, alive, &standings),
+            Input::MemberTable { from, alive, member_states } => {
+                self.compare(from, alive, &member_states)
+            }
             Input::NewLife(session) => {
                 let id = SwimId { session, rejoins: 0, ..self.me() };
                 self.foca.change_identity(id, &mut self.out).map_err(|e| e.to_string())
@@ -218,14 +220,14 @@ impl Swim {
         let me = self.me();
         let full = self.foca.iter_membership_state().len() >= MOST;
         let (packet, news) = sifted(data, body, |told| {
-            self.roll.is_news(told) && (!full || self.roll.contains(&told.id().node))
+            self.index.is_news(told) && (!full || self.index.contains(&told.id().node))
         });
         let sender = Member::new(header.src, header.src_incarnation, State::Alive);
-        let lives = |roll: &Roll| roll.living(header.src.node) == Some(header.src);
+        let lives = |index: &MemberIndex| index.living(header.src.node) == Some(header.src);
         // The library would walk through all members, to change nothing and answer nothing.
         let is_empty = matches!(header.message, Message::Gossip | Message::Feed)
             && packet[data.len() - body.len()..] == [0_u8; COUNT];
-        if is_empty && header.dst == me && lives(&self.roll) && !self.roll.is_news(&sender) {
+        if is_empty && header.dst == me && lives(&self.index) && !self.index.is_news(&sender) {
             return Ok(());
         }
         let result = self.foca.handle_data(&packet, &mut self.out).map_err(|e| e.to_string());
@@ -233,10 +235,10 @@ impl Swim {
         if result.is_err() {
             self.read_roll();
         } else if header.dst == me || is_greeting {
-            self.roll.note(&sender);
+            self.index.note(&sender);
             // Of a sender that it takes for dead the library has believed nothing.
-            if lives(&self.roll) {
-                news.iter().for_each(|told| self.roll.note(told));
+            if lives(&self.index) {
+                news.iter().for_each(|told| self.index.note(told));
             }
         }
         result
@@ -244,21 +246,21 @@ impl Swim {
 
     /// Reads anew what the library knows.
     fn read_roll(&mut self) {
-        self.roll.renew(self.foca.iter_membership_state());
+        self.index.renew(self.foca.iter_membership_state());
     }
 
     /// True if what is noted of the members is what the library knows.
     pub fn is_noted(&self) -> bool {
-        self.roll.is_of(self.foca.iter_membership_state())
+        self.index.is_of(self.foca.iter_membership_state())
     }
 
     /// Tells the library of members. `gossip`: it shall tell others.
     pub(crate) fn learn(&mut self, news: &[Member<SwimId>], gossip: bool) -> Result<(), String> {
         let result = self.foca.apply_many(news.iter().cloned(), gossip, &mut self.out);
-        if result.is_err() || news.len() > self.roll.standings().len() / SOME {
+        if result.is_err() || news.len() > self.index.member_states().len() / SOME {
             self.read_roll();
         } else {
-            news.iter().for_each(|told| self.roll.note(told));
+            news.iter().for_each(|told| self.index.note(told));
         }
         result.map_err(|e| e.to_string())
     }
@@ -277,7 +279,7 @@ impl Swim {
         let _ = self.foca.handle_timer(timer, &mut self.out);
         if let Some(node) = of_one {
             let member = self.foca.iter_membership_state().find(|m| m.id().node == node);
-            self.roll.put(node, member);
+            self.index.put(node, member);
         }
         if is_probe {
             // Who did not answer the last one is a suspect now.
@@ -336,9 +338,9 @@ impl Swim {
             return;
         }
         let mut absent = self.peers.connected.clone();
-        absent.retain(|node, _| self.roll.living(*node).is_none());
+        absent.retain(|node, _| self.index.living(*node).is_none());
         self.greetings.greeted = absent.is_empty().then_some(print);
-        let unheard: Vec<_> = known.iter().filter(|(node, _)| !self.roll.contains(node)).collect();
+        let unheard: Vec<_> = known.iter().filter(|(node, _)| !self.index.contains(node)).collect();
         self.greetings.round = self.greetings.round.wrapping_add(STRANGERS);
         let start = self.greetings.round % unheard.len().max(1);
         let strangers = unheard.iter().cycle().skip(start).take(unheard.len().min(STRANGERS));
@@ -365,7 +367,7 @@ impl Swim {
 
     pub(crate) fn collect(&mut self, now: Instant) {
         let me = self.me();
-        if self.roll.live_as(me) {
+        if self.index.live_as(me) {
             // With another identity, the library neither probes nor gossips until it is told of
             // members.
             let _ = self.foca.apply_many(std::iter::empty(), false, &mut self.out);
@@ -405,7 +407,7 @@ impl Swim {
     fn wrongs(&self, to: SwimId, data: &[u8]) -> bool {
         let dead = |message: Message<SwimId>| matches!(message, Message::TurnUndead);
         SwimCodec.decode_header(data).is_ok_and(|header| dead(header.message))
-            && self.roll.living(to.node) == Some(to)
+            && self.index.living(to.node) == Some(to)
     }
 
     /// When [`Swim::tick`] wants to be called.
@@ -421,7 +423,7 @@ impl Swim {
 
     /// What is known of every other member.
     pub fn liveness(&self) -> BTreeMap<NodeId, Liveness> {
-        self.roll.liveness()
+        self.index.liveness()
     }
 }
 

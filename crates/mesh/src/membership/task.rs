@@ -71,7 +71,7 @@ pub(crate) async fn run(state: Arc<State>, mut inputs: mpsc::Receiver<Input>) {
             continue;
         }
         seen = fingerprint;
-        lock(&state.gossip.records).stand(swim.standings());
+        lock(&state.gossip.records).stand(swim.member_states());
         let liveness = swim.liveness();
         let mut known = lock(&state.membership.liveness);
         let died: Vec<NodeId> = liveness

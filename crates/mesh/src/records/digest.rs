@@ -6,7 +6,7 @@
 //! differ.
 
 use weft_proto::id::NodeId;
-use weft_proto::wire::v1::Standing;
+use weft_proto::wire::v1::MemberState;
 
 /// Sums are kept for this many leaves. [`fold`] makes coarser ones of them.
 pub(crate) const LEAVES: usize = 256;
@@ -32,9 +32,9 @@ pub(crate) fn of_record(node: NodeId, incarnation: u64, version: u64) -> u64 {
 
 /// Hash of what membership says of a node. Its incarnation does not count: that changes with every
 /// refuted suspicion.
-pub(crate) fn of_standing(standing: &Standing) -> u64 {
-    let rest = u64::from(standing.rejoins) << 1 | u64::from(standing.down);
-    sum(standing.node, [2, standing.session, rest])
+pub(crate) fn of_member_state(member_state: &MemberState) -> u64 {
+    let rest = u64::from(member_state.rejoins) << 1 | u64::from(member_state.down);
+    sum(member_state.node, [2, member_state.session, rest])
 }
 
 /// The leaf of a node, where there are `of` leaves.
@@ -93,19 +93,20 @@ mod tests {
     #[test]
     fn every_fact_counts() {
         let node = NodeId([1; 16]);
-        let standing = Standing { node, session: 1, rejoins: 0, incarnation: 0, down: false };
+        let member_state =
+            MemberState { node, session: 1, rejoins: 0, incarnation: 0, down: false };
         let sums = [
             of_record(node, 1, 0),
             of_record(node, 0, 1),
             of_record(NodeId([2; 16]), 1, 0),
-            of_standing(&standing),
-            of_standing(&Standing { session: 2, ..standing }),
-            of_standing(&Standing { rejoins: 1, ..standing }),
-            of_standing(&Standing { down: true, ..standing }),
+            of_member_state(&member_state),
+            of_member_state(&MemberState { session: 2, ..member_state }),
+            of_member_state(&MemberState { rejoins: 1, ..member_state }),
+            of_member_state(&MemberState { down: true, ..member_state }),
         ];
         let different: std::collections::BTreeSet<_> = sums.into_iter().collect();
         assert_eq!(different.len(), sums.len());
-        let refuted = Standing { incarnation: 9, ..standing };
-        assert_eq!(of_standing(&refuted), of_standing(&standing));
+        let refuted = MemberState { incarnation: 9, ..member_state };
+        assert_eq!(of_member_state(&refuted), of_member_state(&member_state));
     }
 }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{
-    Failure, LedgerHead, NodeRecord, Standing, SyncLeaves, SyncPart, SyncPartReply, SyncSummary,
+    Failure, LedgerHead, MemberState, NodeRecord, SyncLeaves, SyncPart, SyncPartReply, SyncSummary,
 };
 
 use super::digest::{self, LEAVES};
@@ -45,12 +45,12 @@ pub struct Answer {
     /// Newer there.
     pub wanted: Vec<NodeId>,
     /// Membership where it differs from the asker's.
-    pub standings: Vec<Standing>,
+    pub member_states: Vec<MemberState>,
 }
 
 /// True if both views of a node agree. The incarnation does not count: it only says how many
 /// suspicions were refuted.
-fn same(a: &Standing, b: &Standing) -> bool {
+fn same(a: &MemberState, b: &MemberState) -> bool {
     (a.session, a.rejoins, a.down) == (b.session, b.rejoins, b.down)
 }
 
@@ -87,7 +87,7 @@ impl Records {
             of: u16::try_from(of).ok()?,
             leaves,
             records: here.iter().map(|r| (r.node, r.incarnation, r.version)).collect(),
-            standings: here.iter().filter_map(|r| self.standing(r.node).copied()).collect(),
+            member_states: here.iter().filter_map(|r| self.member_state(r.node).copied()).collect(),
             alive: self.alive,
             ledger,
         })
@@ -110,15 +110,15 @@ impl Records {
         &self,
         theirs: SyncPart,
         ledger: LedgerHead,
-    ) -> Result<(SyncPartReply, Vec<Standing>), Failure> {
+    ) -> Result<(SyncPartReply, Vec<MemberState>), Failure> {
         let answer = self.answer(&theirs).ok_or_else(|| Failure {
             code: Failure::BAD_REQUEST,
             message: format!("{} is no number of leaves", theirs.of),
         })?;
-        let Answer { records, wanted, standings } = answer;
-        let told = self.of_known(theirs.standings, &wanted);
+        let Answer { records, wanted, member_states } = answer;
+        let told = self.of_known(theirs.member_states, &wanted);
         let records = records.into_iter().map(Arc::unwrap_or_clone).collect();
-        Ok((SyncPartReply { records, wanted, standings, alive: self.alive, ledger }, told))
+        Ok((SyncPartReply { records, wanted, member_states, alive: self.alive, ledger }, told))
     }
 
     /// The answer to step 3, with the records as they are kept here. `None` if `theirs` is
@@ -130,17 +130,17 @@ impl Records {
         }
         let here = self.within(&theirs.leaves, of);
         let (records, wanted) = self.compare(here.iter().copied(), &theirs.records);
-        let told = theirs.standings.iter().take(2 * MAX_RECORDS);
+        let told = theirs.member_states.iter().take(2 * MAX_RECORDS);
         let mut told: Vec<_> = told.map(|s| (s.node, s)).collect();
         told.sort_by_key(|(node, _)| *node);
-        let mine = here.iter().filter_map(|r| self.standing(r.node)).map(|s| (s.node, s));
-        let standings = merge_join(mine, told)
+        let mine = here.iter().filter_map(|r| self.member_state(r.node)).map(|s| (s.node, s));
+        let member_states = merge_join(mine, told)
             .filter_map(|(_, mine, other)| {
                 mine.filter(|mine| other.is_none_or(|other| !same(mine, other)))
             })
             .copied()
             .collect();
-        Some(Answer { records, wanted, standings })
+        Some(Answer { records, wanted, member_states })
     }
 
     /// Takes in what another node tells. What it says of a third one that is known and connected
@@ -199,8 +199,8 @@ mod tests {
         }
     }
 
-    fn standing(node: u8, session: u64, down: bool) -> Standing {
-        Standing { node: NodeId([node; 16]), session, rejoins: 0, incarnation: 0, down }
+    fn member_state(node: u8, session: u64, down: bool) -> MemberState {
+        MemberState { node: NodeId([node; 16]), session, rejoins: 0, incarnation: 0, down }
     }
 
     /// As the tasks do it; false if nothing differed.
@@ -258,8 +258,8 @@ mod tests {
         let head = LedgerHead::default();
         assert!(right.leaves(&left.summary(head), head).leaves.is_empty());
         right.offer(record(99, 1, 2));
-        right.stand((3..=250).map(|n| standing(n, 1, n == 99)).collect());
-        left.stand((3..=250).map(|n| standing(n, 1, false)).collect());
+        right.stand((3..=250).map(|n| member_state(n, 1, n == 99)).collect());
+        left.stand((3..=250).map(|n| member_state(n, 1, false)).collect());
         let leaves = right.leaves(&left.summary(head), head);
         let part = left.part(&leaves, head).unwrap();
         assert_eq!(part.leaves.len(), 1);
@@ -267,7 +267,7 @@ mod tests {
         assert_eq!(part.alive, 248);
         let (reply, _) = right.compare_part(part, head).unwrap();
         assert_eq!(reply.records.iter().map(stamp).collect::<Vec<_>>(), [(1, 2)]);
-        assert_eq!(reply.standings, [standing(99, 1, true)]);
+        assert_eq!(reply.member_states, [member_state(99, 1, true)]);
         assert!(reply.wanted.is_empty());
         assert_eq!(reply.alive, 247);
     }
@@ -283,7 +283,7 @@ mod tests {
             of: 3,
             leaves: vec![9999],
             records: vec![],
-            standings: vec![],
+            member_states: vec![],
             alive: 0,
             ledger: head,
         };

@@ -10,7 +10,7 @@ use weft_host::collections::CollectTree;
 use weft_proto::frame::Frame;
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{
-    Failure, NodeRecord, Rumor, Standing, SyncLeaves, SyncPart, SyncPartReply, SyncSummary,
+    Failure, MemberState, NodeRecord, Rumor, SyncLeaves, SyncPart, SyncPartReply, SyncSummary,
 };
 
 use crate::membership::swim::Input;
@@ -48,14 +48,14 @@ pub(crate) fn leaves(state: &State, conn: &Conn, asked: &SyncSummary) -> SyncLea
 pub(crate) fn part(state: &State, conn: &Conn, part: SyncPart) -> Result<SyncPartReply, Failure> {
     state.gossip.on_head.notify(conn.node, part.ledger);
     let (alive, head) = (part.alive, *lock(&state.gossip.head));
-    let (reply, standings) = lock(&state.gossip.records).compare_part(part, head)?;
-    merge_standings(state, conn.node, alive, standings);
+    let (reply, member_states) = lock(&state.gossip.records).compare_part(part, head)?;
+    merge_standings(state, conn.node, alive, member_states);
     Ok(reply)
 }
 
-fn merge_standings(state: &State, from: NodeId, alive: u32, standings: Vec<Standing>) {
-    if !standings.is_empty() {
-        conn::send_to_swim(state, Input::MemberTable { from, alive, standings });
+fn merge_standings(state: &State, from: NodeId, alive: u32, member_states: Vec<MemberState>) {
+    if !member_states.is_empty() {
+        conn::send_to_swim(state, Input::MemberTable { from, alive, member_states });
     }
 }
 
@@ -81,7 +81,7 @@ pub(crate) async fn exchange(state: &Arc<State>, conn: &Arc<Conn>) {
     let Ok(frame) = Frame::new(&part) else { return state.count("sync_too_long") };
     let Some(reply) = ask(conn, &frame, ALL).await else { return state.count("sync_failed") };
     let Ok(reply) = reply.decode::<SyncPartReply>() else { return state.count("sync_failed") };
-    let SyncPartReply { records, wanted, standings, alive, ledger } = reply;
+    let SyncPartReply { records, wanted, member_states, alive, ledger } = reply;
     let doubts = records.iter().any(|record| record.node == state.own.me);
     take_records(state, conn, records);
     state.gossip.on_head.notify(conn.node, ledger);
@@ -89,8 +89,8 @@ pub(crate) async fn exchange(state: &Arc<State>, conn: &Arc<Conn>) {
     for rumor in rumors(&owed) {
         conn::notify(state, conn, &rumor).await;
     }
-    let standings = lock(&state.gossip.records).of_known(standings, &[]);
-    merge_standings(state, conn.node, alive, standings);
+    let member_states = lock(&state.gossip.records).of_known(member_states, &[]);
+    merge_standings(state, conn.node, alive, member_states);
 }
 
 /// Takes in records that a peer tells; fresh ones are pushed on.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use weft_proto::id::NodeId;
-use weft_proto::wire::v1::{NodeRecord, Standing};
+use weft_proto::wire::v1::{MemberState, NodeRecord};
 
 use super::digest::{self, LEAVES};
 use crate::membership::member_table::MemberTable;
@@ -45,7 +45,7 @@ pub struct Records {
     /// Shared until it changes: see [`Records::known_to`].
     records: Arc<BTreeMap<NodeId, Arc<NodeRecord>>>,
     /// What membership says, for comparing it with others.
-    standings: MemberTable,
+    member_states: MemberTable,
     /// How many of these are alive.
     pub alive: u32,
     /// Counts changes.
@@ -87,7 +87,10 @@ fn validate(record: &NodeRecord) -> Result<(), &'static str> {
 }
 
 /// What is in only one of two lists, or differs; both are in the order of the nodes.
-fn differing<'a>(a: &'a [Standing], b: &'a [Standing]) -> impl Iterator<Item = &'a Standing> {
+fn differing<'a>(
+    a: &'a [MemberState],
+    b: &'a [MemberState],
+) -> impl Iterator<Item = &'a MemberState> {
     let (mut a, mut b) = (a, b);
     std::iter::from_fn(move || {
         loop {
@@ -122,7 +125,7 @@ impl Records {
         Self {
             me,
             records,
-            standings: MemberTable::default(),
+            member_states: MemberTable::default(),
             alive: 0,
             generation: 0,
             sums: None,
@@ -168,47 +171,52 @@ impl Records {
         let Some(record) = self.records.get(&node) else { return };
         let (incarnation, version) = stamp(record);
         sums[digest::leaf(node, LEAVES)] ^= digest::of_record(node, incarnation, version)
-            ^ self.standings.of(node).map_or(0, digest::of_standing);
+            ^ self.member_states.of(node).map_or(0, digest::of_member_state);
     }
 
     /// What membership says now.
-    pub fn stand(&mut self, standings: MemberTable) {
-        self.alive = u32::try_from(standings.iter().filter(|s| !s.down).count()).unwrap_or(0);
-        let before = std::mem::replace(&mut self.standings, standings);
+    pub fn stand(&mut self, member_states: MemberTable) {
+        self.alive = u32::try_from(member_states.iter().filter(|s| !s.down).count()).unwrap_or(0);
+        let before = std::mem::replace(&mut self.member_states, member_states);
         self.generation += 1;
         let Some(sums) = &mut self.sums else { return };
-        let known = |s: &Standing| self.records.contains_key(&s.node);
-        for standing in differing(&before, &self.standings).filter(|s| known(s)) {
-            sums[digest::leaf(standing.node, LEAVES)] ^= digest::of_standing(standing);
+        let known = |s: &MemberState| self.records.contains_key(&s.node);
+        for member_state in differing(&before, &self.member_states).filter(|s| known(s)) {
+            sums[digest::leaf(member_state.node, LEAVES)] ^= digest::of_member_state(member_state);
         }
     }
 
     /// What membership says of a node.
-    pub(crate) fn standing(&self, node: NodeId) -> Option<&Standing> {
-        self.standings.of(node)
+    pub(crate) fn member_state(&self, node: NodeId) -> Option<&MemberState> {
+        self.member_states.of(node)
     }
 
     /// Of these, one for each node that has a record here, or whose record is `coming` (in order).
     /// Anybody can name nodes that never were.
-    pub fn of_known(&self, mut standings: Vec<Standing>, coming: &[NodeId]) -> Vec<Standing> {
+    pub fn of_known(
+        &self,
+        mut member_states: Vec<MemberState>,
+        coming: &[NodeId],
+    ) -> Vec<MemberState> {
         let is_coming = |node: &NodeId| coming.binary_search(node).is_ok();
-        standings.retain(|s| self.records.contains_key(&s.node) || is_coming(&s.node));
-        standings.sort_unstable_by_key(|s| s.node);
-        standings.dedup_by_key(|s| s.node);
-        standings
+        member_states.retain(|s| self.records.contains_key(&s.node) || is_coming(&s.node));
+        member_states.sort_unstable_by_key(|s| s.node);
+        member_states.dedup_by_key(|s| s.node);
+        member_states
     }
 
     /// The sums of all records, and of what membership says of their nodes.
     pub(crate) fn sums(&mut self) -> &[u64; LEAVES] {
-        let (records, standings) = (&self.records, &self.standings);
+        let (records, member_states) = (&self.records, &self.member_states);
         self.sums.get_or_insert_with(|| {
             let mut sums = Box::new([0; LEAVES]);
             for (node, record) in records.iter() {
                 sums[digest::leaf(*node, LEAVES)] ^=
                     digest::of_record(*node, record.incarnation, record.version);
             }
-            for standing in standings.iter().filter(|s| records.contains_key(&s.node)) {
-                sums[digest::leaf(standing.node, LEAVES)] ^= digest::of_standing(standing);
+            for member_state in member_states.iter().filter(|s| records.contains_key(&s.node)) {
+                sums[digest::leaf(member_state.node, LEAVES)] ^=
+                    digest::of_member_state(member_state);
             }
             sums
         })

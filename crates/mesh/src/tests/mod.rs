@@ -42,7 +42,7 @@ fn config(name: &str) -> MeshConfig {
         software: "test".to_owned(),
         mtu: 1450,
         quarantine: Duration::from_secs(600),
-        copied: None,
+        duplicate: None,
         places: std::collections::BTreeMap::new(),
     }
 }

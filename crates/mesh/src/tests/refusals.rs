@@ -155,8 +155,8 @@ fn the_name_of_the_peer_or_of_a_live_member() {
     until("the new b is in", || nodes[0].sees(twin.id()) == Some(Liveness::Alive));
 }
 
-fn copied(node: &Node) -> Option<NodeId> {
-    node.mesh.duplicate_identity().borrow().as_ref().map(|copied| copied.by)
+fn duplicate(node: &Node) -> Option<NodeId> {
+    node.mesh.duplicate_identity().borrow().as_ref().map(|duplicate| duplicate.by)
 }
 
 #[test]
@@ -174,11 +174,11 @@ fn a_copied_identity() {
             ..b.clone()
         });
         until("refused", || copy.refused_with(Failure::CLONE).is_some());
-        until("it gives way", || copied(&copy) == Some(nodes[of].id()));
+        until("it gives way", || duplicate(&copy) == Some(nodes[of].id()));
         assert_eq!(copy.established(), 0);
     }
     assert!(nodes[0].mesh.is_connected(nodes[1].id()), "the original is undisturbed");
-    assert!(nodes.iter().all(|node| copied(node).is_none()), "and does not give way");
+    assert!(nodes.iter().all(|node| duplicate(node).is_none()), "and does not give way");
 }
 
 /// A node that joins while a copy runs knows neither of the two machines.
@@ -193,11 +193,11 @@ fn a_newcomer_is_not_taken_in_by_a_copy() {
     let places = [(a.id(), vec!["127.0.0.1".parse().unwrap()])].into();
     let targets = vec![newcomer.target(), a.target()];
     let copy = start(MeshConfig { session: b.session + 1, targets, places, ..b.clone() });
-    until("the copy gives way", || copied(&copy) == Some(a.id()));
+    until("the copy gives way", || duplicate(&copy) == Some(a.id()));
     a.mesh.connect(&[newcomer.target()], false).unwrap();
     until("the newcomer meets the original", || original.mesh.is_connected(newcomer.id()));
     assert_eq!(copy.established(), 0);
-    assert_eq!(copied(&original), None);
+    assert_eq!(duplicate(&original), None);
 }
 
 #[test]
@@ -208,17 +208,17 @@ fn a_copy_stays_out_while_the_original_restarts_and_takes_its_place_when_it_does
     let address = original.address();
     until("the original is in", || a.mesh.is_connected(original.id()));
     let copy = start(MeshConfig { session: b.session + 1, ..b.clone() });
-    until("the copy gives way", || copied(&copy) == Some(a.id()));
+    until("the copy gives way", || duplicate(&copy) == Some(a.id()));
     original.kill();
     let waits = || copy.refused_with(Failure::CLONE).is_some_and(|m| m.contains("was this node"));
     until("nobody answers, and the copy waits all the same", waits);
     until("the port is free", || std::net::UdpSocket::bind(address).is_ok());
     let original = start(MeshConfig { bind: address, session: b.session + 2, ..b });
     until("the original is back", || original.established() == 1);
-    assert!(copied(&original).is_none() && copied(&copy) == Some(a.id()));
+    assert!(duplicate(&original).is_none() && duplicate(&copy) == Some(a.id()));
     original.kill();
     a.mesh.set_quarantine(Duration::from_millis(1));
-    until("the copy is let in", || copy.established() == 1 && copied(&copy).is_none());
+    until("the copy is let in", || copy.established() == 1 && duplicate(&copy).is_none());
 }
 
 /// A router may give what a node sends another source address.
@@ -252,10 +252,10 @@ fn who_answers_where_it_is_known_to_be_is_no_copy_elsewhere() {
 fn what_an_earlier_life_was_told_holds_until_somebody_lets_it_in() {
     let a = start(config("a"));
     let told = DuplicateIdentity { by: a.id(), message: "it is a copy".to_owned() };
-    let b = start(MeshConfig { copied: Some(told), ..config("b") });
-    assert_eq!(copied(&b), Some(a.id()));
+    let b = start(MeshConfig { duplicate: Some(told), ..config("b") });
+    assert_eq!(duplicate(&b), Some(a.id()));
     b.mesh.connect(&[a.target()], false).unwrap();
-    until("it is let in", || copied(&b).is_none());
+    until("it is let in", || duplicate(&b).is_none());
 }
 
 #[test]
@@ -264,5 +264,5 @@ fn a_refusal_without_the_key_stops_nobody() {
     let at = liar.refuse_all(Failure::CLONE);
     let node = start(MeshConfig { targets: vec![at.to_string()], ..config("a") });
     until("the lie is told", || node.refused_with(Failure::CLONE).is_some());
-    assert_eq!(copied(&node), None);
+    assert_eq!(duplicate(&node), None);
 }

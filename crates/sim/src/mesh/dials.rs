@@ -248,7 +248,7 @@ mod tests {
             ranges: Vec::new(),
             ip: IpAddr::from([192, 0, 2, number]),
             targets: Vec::new(),
-            copied: None,
+            duplicate: None,
             quarantine: Duration::ZERO,
             places: BTreeMap::new(),
         };

@@ -1,7 +1,7 @@
 //! Two machines with one key in a simulated mesh, as in `mesh::handshake` and `mesh::state`.
 
 use super::*;
-use weft_cluster::identity::duplicate::Standing;
+use weft_cluster::identity::duplicate::IdentitySource;
 use weft_mesh::membership::duplicate_identity::{DuplicateIdentity, is_confirmed};
 use weft_mesh::transport::handshake::{ASK, PROBE};
 
@@ -102,7 +102,7 @@ impl SimMesh {
         let verdict = refused.then(|| self.vouching()).and_then(|vouching| {
             lock(&self.gossip.told).verdict(self.me, &vouching, now(), self.member.quarantine)
         });
-        self.gossip.copied.send_if_modified(|before| {
+        self.gossip.duplicate.send_if_modified(|before| {
             let differs = *before != verdict;
             if before.is_some() != verdict.is_some() {
                 let (number, is) = (self.machine(), verdict.is_some());
@@ -135,9 +135,9 @@ impl SimMesh {
     }
 }
 
-impl Standing for SimMesh {
+impl IdentitySource for SimMesh {
     fn duplicate_identity(&self) -> watch::Receiver<Option<DuplicateIdentity>> {
-        self.gossip.copied.subscribe()
+        self.gossip.duplicate.subscribe()
     }
 
     fn is_admitted(&self) -> bool {

@@ -14,14 +14,14 @@ impl SimMesh {
     pub(super) fn part(&self, from: NodeId, part: SyncPart) -> Result<SyncPartReply, Failure> {
         self.ledger.on_head.notify(from, part.ledger);
         let (alive, head) = (part.alive, *lock(&self.ledger.head));
-        let (reply, standings) = lock(&self.gossip.records).compare_part(part, head)?;
-        self.told_standings(from, alive, standings);
+        let (reply, member_states) = lock(&self.gossip.records).compare_part(part, head)?;
+        self.told_standings(from, alive, member_states);
         Ok(reply)
     }
 
-    fn told_standings(&self, from: NodeId, alive: u32, standings: Vec<Standing>) {
-        if !standings.is_empty() {
-            let _ = self.gossip.swim.try_send(Input::MemberTable { from, alive, standings });
+    fn told_standings(&self, from: NodeId, alive: u32, member_states: Vec<MemberState>) {
+        if !member_states.is_empty() {
+            let _ = self.gossip.swim.try_send(Input::MemberTable { from, alive, member_states });
         }
     }
 
@@ -41,14 +41,14 @@ impl SimMesh {
         let Ok(frame) = Frame::new(&part) else { return };
         let Some(reply) = self.request(node, frame, PATIENCE).await else { return };
         let Ok(reply) = reply.decode::<SyncPartReply>() else { return };
-        let SyncPartReply { records, wanted, standings, alive, ledger } = reply;
+        let SyncPartReply { records, wanted, member_states, alive, ledger } = reply;
         let doubts = records.iter().any(|record| record.node == self.me);
         self.take_records(node, records);
         self.ledger.on_head.notify(node, ledger);
         let owed = lock(&self.gossip.records).owed(&wanted, doubts);
         rumors(&owed).into_iter().for_each(|rumor| self.send(node, rumor));
-        let standings = lock(&self.gossip.records).of_known(standings, &[]);
-        self.told_standings(node, alive, standings);
+        let member_states = lock(&self.gossip.records).of_known(member_states, &[]);
+        self.told_standings(node, alive, member_states);
     }
 
     /// As `sync::take_records`.

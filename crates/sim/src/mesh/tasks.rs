@@ -65,7 +65,7 @@ pub(super) async fn membership(mesh: Arc<SimMesh>, mut inputs: mpsc::Receiver<In
             continue;
         }
         seen = fingerprint;
-        lock(&mesh.gossip.records).stand(swim.standings());
+        lock(&mesh.gossip.records).stand(swim.member_states());
         for node in mesh.take_liveness(swim.liveness()) {
             let mesh = Arc::clone(&mesh);
             spawn(async move {

@@ -52,7 +52,7 @@ pub(super) struct Host {
     pub(super) rumor_due: bool,
     /// When membership is looked after next.
     pub(super) wake: Duration,
-    /// The fingerprint for which `records` knows the standings.
+    /// The fingerprint for which `records` knows the member states.
     pub(super) seen: u64,
     pub(super) targets: Vec<usize>,
     pub(super) up: bool,
@@ -122,7 +122,7 @@ impl Host {
         let fingerprint = self.swim.fingerprint();
         if fingerprint != self.seen {
             self.seen = fingerprint;
-            self.records.stand(self.swim.standings());
+            self.records.stand(self.swim.member_states());
         }
         &mut self.records
     }

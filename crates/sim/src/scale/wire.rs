@@ -7,7 +7,9 @@ use bincode::Options;
 use serde::Serialize;
 use weft_proto::frame::HEADER;
 use weft_proto::id::NodeId;
-use weft_proto::wire::v1::{LedgerHead, NodeRecord, Standing, SyncLeaves, SyncPart, SyncSummary};
+use weft_proto::wire::v1::{
+    LedgerHead, MemberState, NodeRecord, SyncLeaves, SyncPart, SyncSummary,
+};
 
 use weft_mesh::records::reconcile::Answer;
 
@@ -43,7 +45,7 @@ pub(super) enum Msg {
     Reply {
         records: Vec<Arc<NodeRecord>>,
         wanted: Vec<NodeId>,
-        standings: Vec<Standing>,
+        member_states: Vec<MemberState>,
         alive: u32,
         bytes: u64,
     },
@@ -68,7 +70,7 @@ fn list<T>(all: &[T], one: impl Fn(&T) -> u64) -> u64 {
     number(all.len() as u64) + all.iter().map(one).sum::<u64>()
 }
 
-fn standings(all: &[Standing]) -> u64 {
+fn member_states(all: &[MemberState]) -> u64 {
     list(all, |s| {
         16 + number(s.session) + number(s.rejoins.into()) + number(s.incarnation.into()) + 1
     })
@@ -81,14 +83,14 @@ impl Msg {
     }
 
     pub(super) fn reply(answer: Answer, alive: u32) -> Self {
-        let Answer { records, wanted, standings: membership } = answer;
+        let Answer { records, wanted, member_states: membership } = answer;
         let bytes = HEADER as u64
             + size(&records)
             + list(&wanted, |_| 16)
-            + standings(&membership)
+            + member_states(&membership)
             + number(alive.into())
             + size(&LedgerHead::default());
-        Self::Reply { records, wanted, standings: membership, alive, bytes }
+        Self::Reply { records, wanted, member_states: membership, alive, bytes }
     }
 
     fn payload(&self) -> u64 {
@@ -101,7 +103,7 @@ impl Msg {
                 number(part.of.into())
                     + size(&part.leaves)
                     + list(&part.records, |(_, i, v)| 16 + number(*i) + number(*v))
-                    + standings(&part.standings)
+                    + member_states(&part.member_states)
                     + number(part.alive.into())
                     + size(&part.ledger)
             }
@@ -135,15 +137,16 @@ mod tests {
         let (node, alive, ledger) = (NodeId([7; 16]), 5000, LedgerHead::default());
         let records: Vec<_> = (0..300).map(|n| Arc::new(record_of(n, 1_700_000_000_000))).collect();
         let told: Vec<_> = records.iter().map(|r| NodeRecord::clone(r)).collect();
-        let standing = |(session, rejoins, incarnation)| Standing {
+        let member_state = |(session, rejoins, incarnation)| MemberState {
             node,
             session,
             rejoins,
             incarnation,
             down: true,
         };
-        let standings = [(1_700_000_000_000, 0, 250), (250, 251, 251), (70_000, 70_000, 0xffff)];
-        let standings: Vec<_> = standings.into_iter().map(standing).collect();
+        let member_states =
+            [(1_700_000_000_000, 0, 250), (250, 251, 251), (70_000, 70_000, 0xffff)];
+        let member_states: Vec<_> = member_states.into_iter().map(member_state).collect();
 
         let rumor = Rumor { records: told.clone() };
         assert_eq!(Msg::rumor(&records).payload(), length(&rumor));
@@ -153,14 +156,15 @@ mod tests {
             of: 256,
             leaves: vec![0, 250, 251],
             records: records.iter().map(|r| (r.node, r.incarnation, r.version)).collect(),
-            standings: standings.clone(),
+            member_states: member_states.clone(),
             alive,
             ledger,
         };
         assert_eq!(Msg::Part(part.clone()).payload(), length(&part));
         let wanted = vec![node; 3];
-        let answer = Answer { records, wanted: wanted.clone(), standings: standings.clone() };
-        let reply = SyncPartReply { records: told, wanted, standings, alive, ledger };
+        let answer =
+            Answer { records, wanted: wanted.clone(), member_states: member_states.clone() };
+        let reply = SyncPartReply { records: told, wanted, member_states, alive, ledger };
         assert_eq!(Msg::reply(answer, alive).payload(), length(&reply));
     }
 }

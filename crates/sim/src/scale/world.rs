@@ -9,7 +9,7 @@ use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use rand::{Rng, SeedableRng};
 use weft_proto::id::NodeId;
-use weft_proto::wire::v1::{LedgerHead, NodeRecord, Standing};
+use weft_proto::wire::v1::{LedgerHead, MemberState, NodeRecord};
 
 use super::host::{Conn, Host, record_of};
 use super::wire::{self, Msg};
@@ -84,9 +84,9 @@ impl World {
         for host in &mut world.hosts {
             host.records = records.known_to(host.me);
         }
-        let standings: Vec<_> = records
+        let member_states: Vec<_> = records
             .iter()
-            .map(|r| Standing {
+            .map(|r| MemberState {
                 node: r.node,
                 session: r.incarnation,
                 rejoins: 0,
@@ -98,8 +98,8 @@ impl World {
         let fill = |hosts: &mut [Host]| {
             for host in hosts {
                 let alive = u32::try_from(count).unwrap_or(u32::MAX);
-                let others = standings.iter().filter(|s| s.node != host.me).copied().collect();
-                let input = Input::MemberTable { from: host.me, alive, standings: others };
+                let others = member_states.iter().filter(|s| s.node != host.me).copied().collect();
+                let input = Input::MemberTable { from: host.me, alive, member_states: others };
                 let _ = host.swim.handle(now, input);
                 host.swim.greet(now, &[]);
             }
@@ -515,9 +515,9 @@ impl World {
                 let Some(answer) = records.answer(&part) else { return };
                 let reply = Msg::reply(answer, records.alive);
                 self.send(host, from, reply);
-                self.stand_as(host, from, part.alive, part.standings);
+                self.stand_as(host, from, part.alive, part.member_states);
             }
-            Msg::Reply { records, wanted, standings, alive, .. } => {
+            Msg::Reply { records, wanted, member_states, alive, .. } => {
                 self.take(host, from, records);
                 let node = &self.hosts[host];
                 let wanted: Vec<_> =
@@ -525,16 +525,16 @@ impl World {
                 for chunk in wanted.chunks(RUMOR) {
                     self.send(host, from, Msg::rumor(chunk));
                 }
-                self.stand_as(host, from, alive, standings);
+                self.stand_as(host, from, alive, member_states);
                 self.compared(host, from);
             }
         }
     }
 
-    fn stand_as(&mut self, host: usize, from: NodeId, alive: u32, standings: Vec<Standing>) {
-        if !standings.is_empty() {
+    fn stand_as(&mut self, host: usize, from: NodeId, alive: u32, member_states: Vec<MemberState>) {
+        if !member_states.is_empty() {
             let now = self.instant();
-            let input = Input::MemberTable { from, alive, standings };
+            let input = Input::MemberTable { from, alive, member_states };
             let _ = self.hosts[host].swim.handle(now, input);
         }
     }

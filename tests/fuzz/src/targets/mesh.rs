@@ -126,10 +126,10 @@ fn differences(bytes: &[u8]) {
         assert!(part.leaves.len() <= leaves.leaves.len() && part.records.len() <= store.len());
     }
     if let Some(part) = read::<SyncPart>(bytes)
-        && let Ok((reply, standings)) = store.compare_part(part.clone(), head)
+        && let Ok((reply, member_states)) = store.compare_part(part.clone(), head)
     {
         assert!(reply.records.len() <= store.len() && reply.wanted.len() <= part.records.len());
-        assert!(standings.len() <= store.len() + reply.wanted.len());
+        assert!(member_states.len() <= store.len() + reply.wanted.len());
     }
 }
 

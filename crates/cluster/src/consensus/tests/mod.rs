@@ -3,7 +3,7 @@
 mod clusters;
 mod faults;
 mod golden;
-mod left_behind;
+mod predating_recovery;
 mod removed;
 mod world;
 

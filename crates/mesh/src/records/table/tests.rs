@@ -21,7 +21,7 @@ proptest! {
                 1 => store.remove(node, i),
                 2 => store.expire(node),
                 3 => drop(store.update(|own| own.leases = u32::from(n))),
-                4 => store.stand((n..9).map(|n| Standing {
+                4 => store.stand((n..9).map(|n| MemberState {
                     node: NodeId([n; 16]),
                     session: i,
                     rejoins: 0,
@@ -60,14 +60,14 @@ fn nonsense_is_refused() {
 #[test]
 fn standings_of_nodes_that_never_were_are_nothing() {
     let store = Records::new(record(1, 1, 0));
-    let standing = |n: u8, incarnation| Standing {
+    let member_state = |n: u8, incarnation| MemberState {
         node: NodeId([n; 16]),
         session: 1,
         rejoins: 0,
         incarnation,
         down: false,
     };
-    let told = vec![standing(4, 0), standing(3, 0), standing(1, 0), standing(1, 1)];
+    let told = vec![member_state(4, 0), member_state(3, 0), member_state(1, 0), member_state(1, 1)];
     let kept = store.of_known(told, &[NodeId([3; 16])]);
     assert_eq!(kept.iter().map(|s| s.node.0[0]).collect::<Vec<_>>(), [1, 3]);
 }

@@ -10,7 +10,7 @@ use weft_proto::id::{NodeId, RequestId};
 use weft_proto::ledger::{Op, Outcome};
 use weft_proto::names::MESH_PORT;
 use weft_proto::wire::v1::{
-    LedgerHead, NodeRecord, Propose, ProposeReply, Rumor, Standing, SyncPart,
+    LedgerHead, MemberState, NodeRecord, Propose, ProposeReply, Rumor, SyncPart,
 };
 use weft_tests::cluster::KEY;
 use weft_tests::stats::ticks;
@@ -147,9 +147,9 @@ pub(crate) fn measure(members: usize) -> Result<Agents> {
     for chunk in records.chunks(200) {
         teller.tell(&connection, &Frame::new(&Rumor { records: chunk.to_vec() })?)?;
     }
-    let standings: Vec<Standing> = records
+    let member_states: Vec<MemberState> = records
         .iter()
-        .map(|r| Standing {
+        .map(|r| MemberState {
             node: NodeId(r.node.0),
             session: SESSION,
             rejoins: 0,
@@ -163,7 +163,7 @@ pub(crate) fn measure(members: usize) -> Result<Agents> {
             of: 1,
             leaves: vec![0],
             records: Vec::new(),
-            standings: standings.clone(),
+            member_states: member_states.clone(),
             alive,
             ledger: LedgerHead::default(),
         };

@@ -99,7 +99,7 @@ fn start(runtime: &Handle, number: usize, contacts: &[usize]) -> Result<MeshHand
         software: "bench".to_owned(),
         mtu: 1450,
         quarantine: Duration::from_secs(600),
-        copied: None,
+        duplicate: None,
         places: BTreeMap::new(),
     })?)
 }
