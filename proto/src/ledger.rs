@@ -56,14 +56,16 @@ pub enum Op {
         /// Whole blocks asked for, 1 to 256.
         count: u32,
     },
-    /// One given address for `node`: granted if free or already its own.
+    /// One given address for `node`: granted if free or already its own. A node claims its own
+    /// overlay address, one asked for over HTTP, or that of a living pod whose block it lost.
     Claim {
         /// New owner.
         node: NodeId,
         /// The address.
         address: IpAddr,
     },
-    /// `node` gives prefixes back; free for others at once (it no longer uses them).
+    /// `node` gives prefixes back; free for others at once (it no longer uses them). It does so
+    /// when it leaves the cluster, and with idle fragments.
     Release {
         /// Present owner.
         node: NodeId,

@@ -1,4 +1,14 @@
 //! Who should vote: pure.
+//!
+//! The leader compares the present voters with every set that can be made of them and two others,
+//! and changes to the best in one step. What counts, in this order:
+//!
+//! 1. Members that answer and are not about to go are a majority.
+//! 2. The number is odd, and as large as the members allow.
+//! 3. As few as possible are lost, then as few as possible are about to go.
+//! 4. With all voters well, one vote at a time moves to a node that will last longer.
+//!
+//! A new voter receives the log as a learner first.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
