@@ -70,7 +70,7 @@ impl Listeners {
     }
 }
 
-/// Somebody has the port who is not root, so it is no agent.
+/// The port is owned by a user other than root, so not by an agent.
 fn taken_by_others(address: SocketAddr, error: &anyhow::Error) -> bool {
     let error = error.downcast_ref::<io::Error>();
     error.is_some_and(|e| e.kind() == io::ErrorKind::AddrInUse) && !api::is_roots(address)

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::collections::CollectTree;
 
-/// Those of whom something is true, and since when.
+/// Keys for which a condition holds, with the time it began.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ActiveSince<K>(BTreeMap<K, Instant>);
 

@@ -1,4 +1,4 @@
-//! How often something is said or done that could be said or done all the time: pure.
+//! Rate limits and log de-duplication: pure.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -12,7 +12,7 @@ const MACHINES: usize = 7;
 const JUMP: u64 = 1 << 20;
 /// How long a mesh takes to notice that somebody is silent.
 const NOTICED: u64 = 13;
-/// Between two looks of a node, as in `app::kubernetes::recovery`.
+/// Between two looks of a node, as in the agent's `kubernetes::recovery`.
 const LOOK: u64 = 5;
 
 /// A history of the ledger: who may decide in it.

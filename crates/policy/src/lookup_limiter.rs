@@ -1,4 +1,5 @@
-//! Limits how often other nodes are asked which of their pods has an address (`app/whose.rs`).
+//! Limits how often other nodes are asked which of their pods has an address
+//! (the agent's `pods::remote_pod_lookup`).
 //! Pure.
 
 use std::collections::HashMap;

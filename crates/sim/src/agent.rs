@@ -1,4 +1,4 @@
-//! One life of an agent: the real parts, wired as `app::start` wires them.
+//! One life of an agent: the real parts, wired as the agent's `daemon::start` wires them.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -250,7 +250,7 @@ fn wire_heads(mesh: &Arc<SimMesh>, consensus: &ConsensusHandle) {
     });
 }
 
-/// As `app::own_address::hold`.
+/// As the agent's `nodes::own_address::hold`.
 async fn hold(world: Arc<World>, agent: Arc<Agent>) {
     let mut ledgers = agent.consensus.subscribe();
     loop {
@@ -292,7 +292,7 @@ async fn hold_one(world: &World, agent: &Agent, ledger: &Ledger) -> Result<(), S
     Ok(())
 }
 
-/// As `app::sweep::run`.
+/// As the agent's `pods::sweep::run`.
 async fn sweep(world: Arc<World>, number: usize, agent: Arc<Agent>) {
     loop {
         tokio::time::sleep(Duration::from_secs(10)).await;

@@ -1,6 +1,6 @@
 //! The API server of a simulated cluster: which machines have a Node, and whether it answers.
 //! The leader moves the votes of those whose Nodes were deleted, and evicts them, as in
-//! `app::kubernetes`.
+//! the agent's `kubernetes::departures`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

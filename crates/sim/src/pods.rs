@@ -171,7 +171,7 @@ impl Node {
     }
 }
 
-/// As `app::backend` does it: lease, data plane, answer.
+/// As the agent's `daemon::backend` does it: lease, data plane, answer.
 async fn attach(world: &World, agent: &Arc<Agent>, key: &AttachmentKey) -> Result<IpAddr, String> {
     let _busy = IpamService::begin(&agent.ipam, key).map_err(|e| e.to_string())?;
     let facts = pod_facts(key);

@@ -439,7 +439,7 @@ fn split(world: &World, mask: u64) {
     }
 }
 
-/// As `app::remove::evict`.
+/// As the agent's `nodes::remove`.
 pub(super) fn evict(world: &Arc<World>, by: usize, whom: usize, force: bool) {
     let Some(agent) = world.agent(by) else { return };
     let ledger = agent.consensus.ledger();

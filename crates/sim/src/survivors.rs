@@ -1,5 +1,5 @@
 //! Survivors go on by themselves when most voters are gone with their machines, as in
-//! `app::kubernetes::recovery`.
+//! the agent's `kubernetes::recovery`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
