@@ -1,4 +1,7 @@
 //! Prometheus text: `weft_*`, Weave's names as aliases, and the process.
+//!
+//! Not by `prometheus-client`: it would replace only `Page`, and a collector over `Status` needs as
+//! much code again. It also writes whole floats as `1.0`, where released agents write `1`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
