@@ -6,9 +6,8 @@
 //!                      own Node ◄── condition, annotations, Events
 //! ```
 //! Decisions are pure: [`founding`], [`contacts`], [`departed`], [`event_queue`], [`mounts`],
-//! [`recovery`], most of [`missing_agents`] and `fallback`. Requests are bounded in time and counted by
-//! [`Kube::ask`].
-//! Nothing here is needed to carry packets or to serve an ADD.
+//! [`recovery`], most of [`missing_agents`] and `fallback`. Requests are bounded in time and
+//! counted by [`Kube::ask`]. Nothing here is needed to carry packets or to serve an ADD.
 
 mod access;
 mod ask;
