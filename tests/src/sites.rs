@@ -31,7 +31,7 @@ impl Router {
     pub fn before(cluster: &mut Cluster, nodes: &[usize], ports: Ports) -> Result<Self> {
         let (underlay, first) = (cluster.underlay(), cluster.node(nodes[0]).plan.clone());
         let IpAddr::V4(gateway) = cluster.plan.gateway else { bail!("NAT is for IPv4") };
-        let netns = Netns::named(format!("{}-router", first.netns));
+        let netns = Netns::named(format!("{}router", first.netns));
         netns.create()?;
         let bridges: serde_json::Value =
             serde_json::from_str(&underlay.exec(&["ip", "-j", "link", "show", "type", "bridge"])?)?;
