@@ -233,8 +233,8 @@ spec:
             #   value: "off"
             # - name: FORWARD_ACCEPT      # off: touch no other program's FORWARD chain
             #   value: auto
-            # - name: FAST_PATH           # auto: eBPF between pods; needs BPF in capabilities
-            #   value: "off"
+            # - name: FAST_PATH           # off: no eBPF; every packet passes the host's stack
+            #   value: auto
             # - name: METRICS_ADDR        # off: no metrics
             #   value: "[::]:6782"
             # - name: KUBE_APISERVER      # the API server's own address, so that a start does
@@ -259,9 +259,8 @@ spec:
               # socket and mounts nothing: neither SYS_ADMIN nor NET_RAW is needed.
               # DAC_OVERRIDE: /opt/cni/bin often belongs to another user, as a tarball or an
               # installer has left it; without it, root may write nothing there.
-              # With BPF as well, packets between pods get there a fifth faster (FAST_PATH). That
-              # is left to you: it lets the agent run programs in the kernel, and old runtimes
-              # start no container that asks for it.
+              # Not BPF: old runtimes start no container that asks for it. The plugin loads the
+              # programs of the fast path instead.
               add: [NET_ADMIN, DAC_OVERRIDE]
           # If HTTP_ADDR is changed, change the port here three times.
           startupProbe:

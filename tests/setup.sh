@@ -59,6 +59,7 @@ if [ "$what" = test ]; then
     need chromium-headless-shell chromium-headless-shell
     [ -d /usr/share/fonts/truetype/dejavu ] || missing+=(fonts-dejavu-core)
     need tcpdump tcpdump
+    need ethtool ethtool
     need podman podman
     # For .ci/run: cargo-deny gets the known faults of dependencies with git.
     need make make

@@ -108,6 +108,8 @@ fn call(
     };
     let result =
         if as_loopback { loopback::run(env, &conf) } else { verbs::run(env, &conf, get, begun) };
+    // For an agent that may not load its fast path. If this fails, the agent asks again.
+    let _ = weft_netlink::bpf::serve(&agent::run_dir(&conf));
     if let Some(path) = &conf.log_file {
         let outcome = match &result {
             Ok(_) => "ok".to_owned(),

@@ -44,6 +44,10 @@ pub const READY_FILE: &str = "ready";
 /// Directory below the run directory where the shim leaves a note of a DEL
 /// that the agent was not there to hear.
 pub const RELEASED_DIR: &str = "released";
+/// Below the run directory: eBPF programs that the agent may not load itself, for the plugin.
+pub const BPF_REQUEST_FILE: &str = "bpf.request";
+/// Beside it: the socket that takes them from the plugin, once they are loaded.
+pub const BPF_SOCKET_FILE: &str = "bpf.sock";
 
 /// The bridge: it holds the node's own overlay addresses, and has no ports.
 pub const BRIDGE: &str = "weft";

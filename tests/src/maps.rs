@@ -1,20 +1,20 @@
-//! What any root may do to the eBPF maps of others: find them by name, and empty them.
+//! What any root may do to the eBPF arrays of an agent: find them by name, and overwrite them.
 #![allow(unsafe_code, reason = "bpf(2) has no safe way")]
 
+use std::collections::BTreeSet;
 use std::io::{Error, Result};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
 use nix::libc;
 
+const LOOKUP: i32 = 1;
 const UPDATE: i32 = 2;
-const DELETE: i32 = 3;
-const NEXT_KEY: i32 = 4;
-const NEXT_ID: i32 = 12;
-const FD_BY_ID: i32 = 14;
+const PROGRAM_BY_ID: i32 = 13;
+const MAP_BY_ID: i32 = 14;
 const INFO: i32 = 15;
 
-/// Longest key and value that are dealt with.
-const MOST: usize = 64;
+/// Longest value that is dealt with.
+const MOST: usize = 256;
 
 /// `union bpf_attr`, as words: a pointer takes two, from an even one on.
 #[derive(Default)]
@@ -43,68 +43,73 @@ unsafe fn bpf(command: i32, attr: &mut Attr) -> Result<i32> {
     i32::try_from(done).ok().filter(|fd| *fd >= 0).ok_or_else(Error::last_os_error)
 }
 
-/// All maps of that name, each with the size of its values.
-fn named(name: &str) -> Result<Vec<(OwnedFd, usize)>> {
-    /// `struct bpf_map_info` up to the name.
-    #[derive(Default)]
-    #[repr(C, align(8))]
-    struct Info {
-        words: [u32; 6],
-        name: [u8; 16],
-    }
-    const VALUE_SIZE: usize = 3;
-    let mut found = Vec::new();
-    let mut id = 0;
-    loop {
-        let mut next = Attr::of([id, 0], &[]);
-        // SAFETY: no pointers.
-        if unsafe { bpf(NEXT_ID, &mut next) }.is_err() {
-            return Ok(found);
-        }
-        id = next.0[1];
-        // SAFETY: no pointers.
-        let Ok(fd) = (unsafe { bpf(FD_BY_ID, &mut Attr::of([id, 0], &[])) }) else { continue };
-        // SAFETY: the kernel has just made it for us.
-        let fd = unsafe { OwnedFd::from_raw_fd(fd) };
-        let mut info = Info::default();
-        let size = u32::try_from(size_of::<Info>()).unwrap_or(0);
-        let own = fd.as_raw_fd().cast_unsigned();
-        // SAFETY: `info` is valid for writing, and as large as is said.
-        unsafe { bpf(INFO, &mut Attr::of([own, size], &[(&raw mut info).cast()])) }?;
-        let end = info.name.iter().position(|byte| *byte == 0).unwrap_or(info.name.len());
-        if &info.name[..end] == name.as_bytes() {
-            found.push((fd, info.words[VALUE_SIZE] as usize));
-        }
-    }
+fn open(command: i32, id: u32) -> Result<OwnedFd> {
+    // SAFETY: no pointers; the kernel has just made the descriptor for us.
+    unsafe { bpf(command, &mut Attr::of([id, 0], &[])).map(|fd| OwnedFd::from_raw_fd(fd)) }
 }
 
-/// Removes all that is in maps of that name; how many entries that were.
-pub fn empty(name: &str) -> Result<usize> {
+/// # Safety
+/// Pointers in `info` must be valid for what the kernel writes there.
+unsafe fn describe(object: &OwnedFd, info: &mut Attr) -> Result<()> {
+    let first = [object.as_raw_fd().cast_unsigned(), u32::try_from(size_of::<Attr>()).unwrap_or(0)];
+    // SAFETY: `info` is valid for writing, and as large as is said.
+    unsafe { bpf(INFO, &mut Attr::of(first, &[(&raw mut *info).cast()])) }.map(drop)
+}
+
+/// The numbers of the maps that the programs of a process use.
+fn of_process(pid: i32) -> Result<BTreeSet<u32>> {
+    /// In `struct bpf_prog_info`: how many maps, and then where their numbers go.
+    const MAPS: usize = 13;
+    let mut found = BTreeSet::new();
+    for entry in std::fs::read_dir(format!("/proc/{pid}/fdinfo"))? {
+        let about = std::fs::read_to_string(entry?.path()).unwrap_or_default();
+        let id = about.lines().find_map(|line| line.strip_prefix("prog_id:")?.trim().parse().ok());
+        let Some(id) = id else { continue };
+        let mut maps = [0_u32; 8];
+        let mut pointers = [std::ptr::null_mut(); MAPS / 2 + 1];
+        pointers[MAPS / 2] = maps.as_mut_ptr().cast();
+        let mut info = Attr::of([0; 2], &pointers);
+        info.0[MAPS] = 8;
+        // SAFETY: there is room for so many numbers.
+        unsafe { describe(&open(PROGRAM_BY_ID, id)?, &mut info) }?;
+        found.extend(maps.into_iter().filter(|id| *id != 0));
+    }
+    Ok(found)
+}
+
+/// Overwrites all values in the arrays of that name by zeros; how many had something else.
+pub fn zero(pid: i32, name: &str) -> Result<usize> {
     let mut count = 0;
-    for (fd, _) in named(name)? {
-        let fd = fd.as_raw_fd().cast_unsigned();
-        let mut key = [0_u8; MOST];
-        let at = key.as_mut_ptr();
-        // SAFETY: keys are shorter than `key`; without a key the kernel gives the first.
-        while unsafe { bpf(NEXT_KEY, &mut Attr::of([fd, 0], &[std::ptr::null_mut(), at])) }.is_ok()
+    for id in of_process(pid)? {
+        let (map, mut info) = (open(MAP_BY_ID, id)?, Attr::default());
+        // SAFETY: no pointers.
+        unsafe { describe(&map, &mut info) }?;
+        // `struct bpf_map_info`.
+        let (size, entries, called) = (info.0[3] as usize, info.0[4], &info.0[6..10]);
+        if !called
+            .iter()
+            .flat_map(|word| word.to_ne_bytes())
+            .take_while(|byte| *byte != 0)
+            .eq(name.bytes())
         {
-            // SAFETY: as above.
-            count += usize::from(unsafe { bpf(DELETE, &mut Attr::of([fd, 0], &[at])) }.is_ok());
+            continue;
+        }
+        assert!(size <= MOST, "values of {name} have {size} bytes");
+        for mut key in 0..entries {
+            let mut access = |command, value: &mut [u8; MOST]| {
+                let pointers = [(&raw mut key).cast(), value.as_mut_ptr()];
+                // SAFETY: an array's keys have four bytes, and the value is no longer than `value`.
+                unsafe {
+                    bpf(command, &mut Attr::of([map.as_raw_fd().cast_unsigned(), 0], &pointers))
+                }
+            };
+            let mut value = [0; MOST];
+            access(LOOKUP, &mut value)?;
+            if value != [0; MOST] {
+                access(UPDATE, &mut [0; MOST])?;
+                count += 1;
+            }
         }
     }
     Ok(count)
-}
-
-/// Overwrites the first value of arrays of that name by zeros; how many there were.
-pub fn zero(name: &str) -> Result<usize> {
-    let all = named(name)?;
-    for (fd, size) in &all {
-        assert!(*size <= MOST, "values of {name} have {size} bytes");
-        let fd = fd.as_raw_fd().cast_unsigned();
-        let (mut key, mut value) = ([0_u8; 4], [0_u8; MOST]);
-        let pointers = [key.as_mut_ptr(), value.as_mut_ptr()];
-        // SAFETY: an array's keys have four bytes, and the value is no longer than `value`.
-        unsafe { bpf(UPDATE, &mut Attr::of([fd, 0], &pointers)) }?;
-    }
-    Ok(all.len())
 }

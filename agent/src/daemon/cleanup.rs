@@ -30,8 +30,11 @@ const BRIDGED: [&str; 2] =
 /// To these weft sets 1. The kernel begins with 0.
 const FORWARD4: &str = "net.ipv4.ip_forward";
 const FORWARD6: &str = "net.ipv6.conf.all.forwarding";
-const LIBERAL: &str = "net.netfilter.nf_conntrack_tcp_be_liberal";
-const ACCOUNTING: &str = "net.netfilter.nf_conntrack_acct";
+const TRACKING: [&str; 3] = [
+    "net.netfilter.nf_conntrack_tcp_be_liberal",
+    "net.netfilter.nf_conntrack_acct",
+    "net.netfilter.nf_conntrack_tcp_ignore_invalid_rst",
+];
 
 /// Removes everything of ours from this machine's kernel and host directories, and the
 /// annotations from its Node where that can be reached. What stays is said, with the command
@@ -133,23 +136,22 @@ fn parameters(former: Option<&Former>, others: &[String]) -> (Vec<String>, Vec<S
              sysctl -w {name}=1"
         ));
     }
-    for name in
-        [LIBERAL, ACCOUNTING, FORWARD4, FORWARD6].into_iter().filter(|name| is(path(name), "1"))
+    for name in TRACKING.into_iter().chain([FORWARD4, FORWARD6]).filter(|name| is(path(name), "1"))
     {
         let was = former.map(|former| former.get(&path(name)).map_or("1", String::as_str));
         if was == Some("1") {
             continue;
         }
-        let needed = ![LIBERAL, ACCOUNTING].contains(&name) && !others.is_empty();
+        let needed = !TRACKING.contains(&name) && !others.is_empty();
         if was.is_some() && !needed && sysctl::write(&path(name), "0").is_ok() {
             back.push(format!("the setting {name}=1: it is 0 again, as before weft"));
             continue;
         }
         let by = if was.is_some() { "as weft set it" } else { "perhaps by weft" };
-        let why = match (name, others) {
-            (LIBERAL | ACCOUNTING, _) => String::new(),
-            (_, []) => "; containers, virtual machines and routers need that".to_owned(),
-            (_, others) => format!("; {} may need that", others.join(", ")),
+        let why = match others {
+            _ if TRACKING.contains(&name) => String::new(),
+            [] => "; containers, virtual machines and routers need that".to_owned(),
+            others => format!("; {} may need that", others.join(", ")),
         };
         left.push(format!(
             "{name} is 1, {by}, until the next reboot{why}; to set it back: sysctl -w {name}=0"

@@ -384,7 +384,7 @@ fn dataplane_config(
         lightweight: true,
         keeps_ports: config.masquerade_keeps_ports,
         before: before.map(takeover::Record::predecessor),
-        forwarding_note: Some(config.run_dir.join("forwarding")),
+        run_dir: Some(config.run_dir.clone()),
     }
 }
 

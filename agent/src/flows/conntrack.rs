@@ -4,7 +4,8 @@ use std::hash::{DefaultHasher, Hasher};
 use std::net::IpAddr;
 
 use nix::libc::{AF_UNSPEC, NETLINK_NETFILTER};
-use weft_netlink::codec::{attr, attrs, be32, ip};
+use weft_dataplane::FlowBytes;
+use weft_netlink::codec::{attr, attrs, be32, be64, ip};
 use weft_netlink::conntrack::GET;
 use weft_netlink::nft::batch::header;
 use weft_netlink::socket::{Refused, Requests};
@@ -14,6 +15,7 @@ const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_STATUS: u16 = 3;
 const CTA_PROTOINFO: u16 = 4;
+const CTA_MARK: u16 = 8;
 const CTA_COUNTERS_ORIG: u16 = 9;
 const CTA_COUNTERS_REPLY: u16 = 10;
 const CTA_ID: u16 = 12;
@@ -53,17 +55,18 @@ pub(super) struct Connection {
     pub(super) bytes: Option<[u64; 2]>,
 }
 
-/// Passes on all connections of the calling thread's network namespace. Blocks.
-pub(super) fn read(mut each: impl FnMut(&Connection)) -> Result<(), Refused> {
+/// Passes on all connections of the calling thread's network namespace, with their bytes on the
+/// `fast` path. Blocks.
+pub(super) fn read(fast: &FlowBytes, mut each: impl FnMut(&Connection)) -> Result<(), Refused> {
     let mut netfilter = Requests::open(NETLINK_NETFILTER as isize)?;
     netfilter.dump(
         GET,
         |w| header(w, AF_UNSPEC as u8, 0),
-        |_, payload| payload.get(4..).and_then(parse).iter().for_each(&mut each),
+        |_, payload| payload.get(4..).and_then(|body| parse(body, fast)).iter().for_each(&mut each),
     )
 }
 
-fn parse(body: &[u8]) -> Option<Connection> {
+fn parse(body: &[u8], fast: &FlowBytes) -> Option<Connection> {
     // One pass: a table may have a million entries.
     let mut found: [&[u8]; CTA_ID as usize + 1] = Default::default();
     for (kind, value) in attrs(body) {
@@ -73,8 +76,17 @@ fn parse(body: &[u8]) -> Option<Connection> {
     }
     let get = |kind: u16| found[usize::from(kind)];
     let (original, reply) = (get(CTA_TUPLE_ORIG), get(CTA_TUPLE_REPLY));
-    let bytes =
-        |kind| Some(u64::from_be_bytes(attr(get(kind), CTA_COUNTERS_BYTES)?.try_into().ok()?));
+    let protocol = *attr(attr(original, CTA_TUPLE_PROTO)?, CTA_PROTO_NUM)?.first()?;
+    let bytes = |kind, tuple| {
+        let tracked = be64(attr(get(kind), CTA_COUNTERS_BYTES)?)?;
+        // Those of the fast path have a mark.
+        if be32(get(CTA_MARK)).unwrap_or(0) == 0 {
+            return Some(tracked);
+        }
+        let from = (address(tuple, SOURCE)?, port(tuple, CTA_PROTO_SRC_PORT));
+        let to = (address(tuple, DESTINATION)?, port(tuple, CTA_PROTO_DST_PORT));
+        Some(tracked.saturating_add(*fast.get(&(protocol, from.into(), to.into())).unwrap_or(&0)))
+    };
     let state = attr(get(CTA_PROTOINFO), CTA_PROTOINFO_TCP)
         .and_then(|tcp| attr(tcp, CTA_PROTOINFO_TCP_STATE)?.first());
     // The kernel's id has 32 bits: among 100,000 connections two have the same.
@@ -83,13 +95,15 @@ fn parse(body: &[u8]) -> Option<Connection> {
     id.write(get(CTA_ID));
     Some(Connection {
         id: id.finish(),
-        protocol: *attr(attr(original, CTA_TUPLE_PROTO)?, CTA_PROTO_NUM)?.first()?,
+        protocol,
         client: address(original, SOURCE)?,
         called: (address(original, DESTINATION)?, port(original, CTA_PROTO_DST_PORT)),
         server: (address(reply, SOURCE)?, port(reply, CTA_PROTO_SRC_PORT)),
         open: state.is_none_or(|state| !CLOSED.contains(state)),
         answered: be32(get(CTA_STATUS))? & IPS_SEEN_REPLY != 0,
-        bytes: bytes(CTA_COUNTERS_ORIG).zip(bytes(CTA_COUNTERS_REPLY)).map(Into::into),
+        bytes: bytes(CTA_COUNTERS_ORIG, original)
+            .zip(bytes(CTA_COUNTERS_REPLY, reply))
+            .map(Into::into),
     })
 }
 
@@ -144,7 +158,7 @@ mod tests {
 
     #[test]
     fn the_server_is_who_answers() {
-        let found = parse(&message()).unwrap();
+        let found = parse(&message(), &FlowBytes::new()).unwrap();
         assert_eq!((found.called, found.server), (at("[fd01::5]:80"), at("[fd00::2]:8080")));
         assert_eq!((found.open, found.answered, found.bytes), (false, true, Some([100, 1 << 40])));
     }
@@ -155,7 +169,7 @@ mod tests {
             let mut bytes = message();
             bytes[at] = byte;
             bytes.truncate(cut);
-            let _ = parse(&bytes);
+            let _ = parse(&bytes, &FlowBytes::new());
         }
     }
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
+use weft_dataplane::Flows as FastFlows;
 use weft_host::machine;
 use weft_host::text::count;
 use weft_proto::api::flows::{Flow, Flows, MAX_FLOWS};
@@ -38,7 +39,7 @@ struct Reading {
 pub(super) struct Reader(Arc<tokio::sync::Mutex<Option<Reading>>>);
 
 impl Reader {
-    async fn table(&self, ranges: Vec<IpNet>) -> Result<Arc<Table>, String> {
+    async fn table(&self, ranges: Vec<IpNet>, fast: Arc<FastFlows>) -> Result<Arc<Table>, String> {
         let mut last = Arc::clone(&self.0).lock_owned().await;
         if let Some(fresh) = last.as_ref().filter(|last| Instant::now() < last.next) {
             return Ok(Arc::clone(&fresh.table));
@@ -47,11 +48,11 @@ impl Reader {
         let work = move || {
             let before = match last.take() {
                 Some(before) => before,
-                None => read(&ranges, None).inspect(|first| {
+                None => read(&ranges, &fast, None).inspect(|first| {
                     std::thread::sleep(FIRST_PAUSE.saturating_sub(first.at.elapsed()));
                 })?,
             };
-            Ok(Arc::clone(&last.insert(read(&ranges, Some(&before))?).table))
+            Ok(Arc::clone(&last.insert(read(&ranges, &fast, Some(&before))?).table))
         };
         machine::blocking(work).await.map_err(|error| error.to_string())?
     }
@@ -65,10 +66,12 @@ impl Reader {
     }
 }
 
-fn read(ranges: &[IpNet], before: Option<&Reading>) -> Result<Reading, String> {
+fn read(ranges: &[IpNet], fast: &FastFlows, before: Option<&Reading>) -> Result<Reading, String> {
     let (at, used) = (Instant::now(), thread_time());
     let mut builder = Builder::new(ranges, before.map(|before| &*before.table));
-    conntrack::read(|connection| builder.add(connection))
+    let fast =
+        fast.bytes().map_err(|why| format!("cannot read the fast path's counters: {why}"))?;
+    conntrack::read(&fast, |connection| builder.add(connection))
         .map_err(|why| format!("cannot read connection tracking: {why}"))?;
     let table = builder.finish(before.map(|before| at - before.at).unwrap_or_default());
     let pause = SHORTEST_PAUSE.max(thread_time().saturating_sub(used) * PAUSE_FACTOR);
@@ -118,13 +121,13 @@ pub(crate) async fn list(app: &App, selection: &Selection) -> Flows {
     }
     if !selection.refused && selected.as_ref().is_none_or(|pods| !pods.is_empty()) {
         let ranges = app.consensus.ledger().ranges().to_vec();
-        match app.health.watching.flows.reader.table(ranges).await {
+        match app.health.watching.flows.reader.table(ranges, app.dataplane.flows()).await {
             Ok(table) => {
                 let found = table.flows.iter();
                 let found =
                     found.filter(|(key, _)| wanted([key.client, key.server.map(|at| at.0)]));
                 flows.extend(found.take(limit + 1).map(|flow| table.flow(flow)));
-                notes.extend(uncounted(&table, app.config.fast_path));
+                notes.extend(uncounted(&table));
             }
             Err(why) => notes.push(why),
         }
@@ -139,13 +142,11 @@ pub(crate) async fn list(app: &App, selection: &Selection) -> Flows {
 }
 
 /// Which bytes the kernel does not count.
-fn uncounted(table: &Table, fast_path: bool) -> impl Iterator<Item = String> {
-    let old = (table.uncounted > 0).then(|| {
+fn uncounted(table: &Table) -> Option<String> {
+    (table.uncounted > 0).then(|| {
         let some = count(table.uncounted, "connection");
         format!("no bytes are counted for {some} from before nf_conntrack_acct was set")
-    });
-    let fast = fast_path.then(|| "bytes that take the fast path are not counted".to_owned());
-    old.into_iter().chain(fast)
+    })
 }
 
 #[cfg(test)]

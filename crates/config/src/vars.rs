@@ -163,9 +163,9 @@ pub const VARS: &[Var] = &[
     Var::new("FORWARD_ACCEPT", "auto", "auto or off").words(AUTO)
         .example("off")
         .help("auto: where iptables' FORWARD chain drops by default, keep two rules there that accept pod traffic"),
-    Var::new("FAST_PATH", "off", "auto or off").words(AUTO)
-        .example("auto")
-        .help("auto: established connections between pods skip the host's network stack, where the agent has CAP_BPF"),
+    Var::new("FAST_PATH", "auto", "auto or off").words(AUTO)
+        .example("off")
+        .help("auto: busy connections between pods skip the host's network stack, by eBPF"),
     Var::new("MASQUERADE_PORTS", "random", "random or keep").words(&["random", "keep"])
         .example("keep")
         .help("keep: towards the outside, pods keep their source port where it is free, as WebRTC and STUN want it"),

@@ -112,7 +112,7 @@ fn alone(kernel: &mut Kernel, indexes: &mut Indexes, op: &Op) -> Option<Result<(
                 if matches!(spec.kind, Kind::Vxlan { external: true, .. }) {
                     // The fast path may come later, and tunnels would stop for it then. A
                     // kernel that has none of it does without.
-                    let _ = make_place(raw, index);
+                    let _ = make_place(raw, index, &[]);
                 }
             }
             made
@@ -209,13 +209,9 @@ fn write_op(w: &mut Writer, seq: u32, op: &Op, indexes: &Indexes) {
             w.attr_u32(27, POD_GROUP);
         }),
         Op::DelNeigh(dev, ip) => w.message(RTM_DELNEIGH, F_ACK, seq, |w| {
-            neighbour(w, *ip, index(dev));
+            neighbour(w, *ip, index(dev), NUD_PERMANENT);
         }),
-        Op::SetNeigh(dev, ip, mac) => w.message(RTM_NEWNEIGH, set, seq, |w| {
-            neighbour(w, *ip, index(dev));
-            w.attr(2, mac);
-            w.attr_u8(12, RT_PROTOCOL);
-        }),
+        Op::SetNeigh(dev, ip, mac) => set_neighbour(w, seq, index(dev), *ip, mac),
         Op::DelForwarding(dev, mac) => w.message(RTM_DELNEIGH, F_ACK, seq, |w| {
             forwarding(w, index(dev), mac);
         }),
@@ -267,11 +263,26 @@ pub(crate) fn family(ip: IpAddr) -> u8 {
     Family::of(ip).number()
 }
 
-/// `struct ndmsg` of a permanent neighbour, and its address.
-fn neighbour(w: &mut Writer, ip: IpAddr, index: u32) {
+/// The request for a permanent neighbour.
+pub(crate) fn set_neighbour(w: &mut Writer, seq: u32, index: u32, ip: IpAddr, mac: &Mac) {
+    w.message(RTM_NEWNEIGH, F_CREATE | F_REPLACE | F_ACK, seq, |w| {
+        neighbour(w, ip, index, NUD_PERMANENT);
+        w.attr(2, mac);
+        w.attr_u8(12, RT_PROTOCOL);
+    });
+}
+
+/// The request that makes packets for a neighbour wait until it is set again.
+pub(crate) fn hold_neighbour(w: &mut Writer, seq: u32, index: u32, ip: IpAddr) {
+    let state = nix::libc::NUD_INCOMPLETE;
+    w.message(RTM_NEWNEIGH, F_CREATE | F_REPLACE | F_ACK, seq, |w| neighbour(w, ip, index, state));
+}
+
+/// `struct ndmsg` of a neighbour, and its address.
+fn neighbour(w: &mut Writer, ip: IpAddr, index: u32, state: u16) {
     w.raw(&[family(ip), 0, 0, 0]);
     w.raw(&index.to_ne_bytes());
-    w.raw(&NUD_PERMANENT.to_ne_bytes());
+    w.raw(&state.to_ne_bytes());
     w.raw(&[0; 2]);
     w.attr_ip(1, ip);
 }

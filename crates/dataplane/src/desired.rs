@@ -44,6 +44,8 @@ pub struct NodeFacts {
     pub accepts_ra: Vec<String>,
     /// The kernel has lightweight tunnels (see [`tunnels`](super::tunnels)).
     pub lightweight: bool,
+    /// The fast path is on.
+    pub fast_path: bool,
 }
 
 /// A pod's wiring on the host side.
@@ -210,6 +212,10 @@ fn sysctls(intent: &Intent, facts: &NodeFacts, tunnels: &[&str]) -> BTreeMap<Str
     // would have the answer of a service from a pod, and reset the connection. kube-proxy drops
     // such packets, but not in its nftables mode.
     set("net/netfilter/nf_conntrack_tcp_be_liberal".to_owned(), "1");
+    if facts.fast_path {
+        // After 2 GB that it has not seen, tracking would take a reset for an old one, and so invalid.
+        set("net/netfilter/nf_conntrack_tcp_ignore_invalid_rst".to_owned(), "1");
+    }
     // Bytes for `agent flows`. Always, because a connection gets its counters only when it begins.
     set("net/netfilter/nf_conntrack_acct".to_owned(), "1");
     if has_v6(intent) {

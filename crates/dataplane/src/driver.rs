@@ -156,13 +156,14 @@ pub(crate) struct Driver {
 
 impl Driver {
     pub(crate) fn new(
-        mut config: DataplaneConfig,
+        config: DataplaneConfig,
         shared: Arc<Shared>,
         woken: UnixStream,
     ) -> Result<Self, DataplaneError> {
         let open = |what: &'static str| move |e: std::io::Error| failed(what, &e.into());
-        let fast = FastPath::new(config.fast_path, Arc::clone(&shared.flows));
-        config.fast_path = fast.is_on();
+        let mut nft = Requests::open(NETLINK_NETFILTER).map_err(open("open a netfilter socket"))?;
+        let flows = Arc::clone(&shared.flows);
+        let fast = FastPath::new(config.fast_path, config.run_dir.clone(), flows, &mut nft);
         // Subscribe first, then look: nothing falls between.
         let mut driver = Self {
             config,
@@ -174,7 +175,7 @@ impl Driver {
                     .map_err(open("listen to links and routes"))?,
                 nft_events: Events::open(Source::Nftables).map_err(open("listen to nftables"))?,
                 kernel: Kernel::open().map_err(open("open a route socket"))?,
-                nft: Requests::open(NETLINK_NETFILTER).map_err(open("open a netfilter socket"))?,
+                nft,
                 woken,
             },
             goal: Goal::default(),
@@ -195,9 +196,9 @@ impl Driver {
         if driver.config.lightweight && !tunnels::are_lightweight(&mut driver.sockets.kernel.raw) {
             driver.do_without_lightweight();
         }
-        // An earlier life's programs go by notes that this one cannot void: before
+        // An earlier agent's programs go by entries that this one cannot void: before
         // anything changes.
-        driver.fast.reconcile(&mut driver.sockets.kernel.raw, &driver.seen.observed.links);
+        driver.fast.reconcile(&mut driver.sockets.kernel.raw, &driver.seen.observed, true);
         driver.want();
         driver.report(false);
         Ok(driver)
@@ -236,6 +237,7 @@ impl Driver {
             if self.parameters_changed() {
                 self.schedule.reconcile_at = now;
             }
+            self.tend_fast_path()?;
         }
         if now >= self.schedule.reconcile_at {
             self.schedule.reconcile_at = now + RECONCILE_EVERY;
@@ -274,7 +276,15 @@ impl Driver {
         let ranges = &self.goal.desired.ranges;
         let concerns = |kind, payload: &[u8]| route_matters(kind, payload, &devices, ranges);
         let route = route && self.sockets.route_events.drain(&own, concerns);
-        let nft = nft && self.sockets.nft_events.drain(&own, nft_matters);
+        let mut any_rules = false;
+        let concerns = |kind, payload: &[u8]| {
+            any_rules = true;
+            nft_matters(kind, payload)
+        };
+        let nft = nft && self.sockets.nft_events.drain(&own, concerns);
+        if any_rules || nft {
+            self.fast.rules_changed();
+        }
         route || nft
     }
 
@@ -413,6 +423,10 @@ impl Driver {
     /// Computes everything that should be there.
     fn want(&mut self) {
         let intent = self.goal.intent.clone().unwrap_or_default();
+        if has_v6(&intent) {
+            self.fast.add_ipv6();
+        }
+        self.config.fast_path = self.fast.is_on();
         let ipv6 = intent.peers.values().any(|peer| peer.underlay.is_ipv6());
         let (facts, mtu) = node_facts(&self.config, &self.seen.observed, ipv6);
         let too_large = super::mtu::too_large(&self.config, &facts, &self.seen.observed, ipv6);
@@ -444,9 +458,6 @@ impl Driver {
             let stay = self.seen.ports_until.is_some_and(|until| now < until);
             self.seen.port_chains = stay || intent.settling && earlier();
             let own = own_addresses(&self.seen.observed, &intent.own);
-            if intent.ranges.iter().any(|range| range.addr().is_ipv6()) {
-                self.fast.add_ipv6();
-            }
             self.goal.ruleset = ruleset(Wanted {
                 ranges: &intent.ranges,
                 host_ports: self.seen.port_chains,

@@ -253,6 +253,7 @@ pub(crate) fn node_facts(
             .map(str::to_owned)
             .collect(),
         lightweight: config.lightweight,
+        fast_path: config.fast_path,
         device,
     };
     (facts, mtu)

@@ -3,7 +3,7 @@
 //! The file is in RUN_DIR, which vanishes with a reboot, as the changes do.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use weft_proto::names::BRIDGE;
 
@@ -38,9 +38,9 @@ pub fn forwarders() -> Result<Vec<String>, DataplaneError> {
     Ok(aside(read)??.into_iter().filter(forwards).map(|(name, _)| name).collect())
 }
 
-/// To be called before `ops` are carried out; `note` is a file in RUN_DIR.
-pub(crate) fn note(note: Option<&PathBuf>, ops: &[Op], observed: &Observed) {
-    let Some(run_dir) = note.and_then(|note| note.parent()) else { return };
+/// To be called before `ops` are carried out.
+pub(crate) fn note(run_dir: Option<&Path>, ops: &[Op], observed: &Observed) {
+    let Some(run_dir) = run_dir else { return };
     let begins = ops.iter().any(|op| matches!(op, Op::AddLink(name, _) if name == BRIDGE));
     let changes = ops.iter().any(|op| matches!(op, Op::SetSysctl(path, _) if is_hosts(path)));
     if !begins && !changes {

@@ -47,6 +47,7 @@ use std::path::PathBuf;
 
 pub(crate) use apply::{BATCH, OpError, batch, route_header};
 pub use cleanup::{attached, cleanup, failed, overlaps};
+pub use fastpath::{FlowBytes, Flows};
 pub use firewall::traffic::{Traffic, TrafficReader};
 pub use handle::{Dataplane, DataplaneHandle, WiredPod};
 pub use observe::link_named;
@@ -84,7 +85,7 @@ pub struct DataplaneConfig {
     pub forward_accept: bool,
     /// The agent enforces network policy: nobody else should.
     pub enforces_policy: bool,
-    /// Packets of established flows between pods skip the host's network stack.
+    /// Packets of busy connections between pods skip the host's network stack.
     pub fast_path: bool,
     /// Tunnels are lightweight, if the kernel has such.
     pub lightweight: bool,
@@ -92,8 +93,8 @@ pub struct DataplaneConfig {
     pub keeps_ports: bool,
     /// The network that this node had before, as long as something of it is left.
     pub before: Option<takeover::Predecessor>,
-    /// File that says that forwarding of IPv6 is on by us; vanishes with a reboot, as that does.
-    pub forwarding_note: Option<PathBuf>,
+    /// RUN_DIR, which the plugin sees, too.
+    pub run_dir: Option<PathBuf>,
 }
 
 impl DataplaneConfig {
@@ -116,8 +117,13 @@ impl DataplaneConfig {
             lightweight: true,
             keeps_ports: false,
             before: None,
-            forwarding_note: None,
+            run_dir: None,
         }
+    }
+
+    /// File that says that forwarding of IPv6 is on by us; vanishes with a reboot, as that does.
+    fn forwarding_note(&self) -> Option<PathBuf> {
+        self.run_dir.as_ref().map(|dir| dir.join("forwarding"))
     }
 }
 

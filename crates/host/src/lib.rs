@@ -9,6 +9,7 @@ pub mod collections;
 pub mod disk;
 pub mod files;
 pub mod fs;
+pub mod linux;
 mod locks;
 pub mod lookup;
 pub mod machine;

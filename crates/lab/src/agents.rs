@@ -81,7 +81,8 @@ impl AgentSpec {
 
     /// What the configuration that it installs says of `fastPath`.
     pub fn fast_path(&self) -> bool {
-        self.variable("FAST_PATH").is_some_and(|value| value.trim().eq_ignore_ascii_case("auto"))
+        let value = self.variable("FAST_PATH").map(|value| value.trim().to_ascii_lowercase());
+        value.is_none_or(|value| ["", "auto"].contains(&value.as_str()))
     }
 
     /// Where it answers, inside its namespace.

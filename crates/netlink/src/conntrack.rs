@@ -1,4 +1,4 @@
-//! Connections that the kernel tracks: their names, and how to end them.
+//! Connections that the kernel tracks: their names, and how to change and end them.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,6 +11,8 @@ use crate::nft::batch::header;
 use crate::socket::{Refused, Requests};
 
 const SUBSYS: u16 = 1 << 8;
+/// `IPCTNL_MSG_CT_NEW`: without the flag to create, it changes a connection.
+const CHANGE: u16 = SUBSYS;
 /// `IPCTNL_MSG_CT_GET`.
 pub const GET: u16 = SUBSYS | 1;
 /// `IPCTNL_MSG_CT_DELETE`.
@@ -49,23 +51,42 @@ pub fn end<'a>(
     netfilter: &mut Requests,
     names: impl IntoIterator<Item = (Family, &'a Name)>,
 ) -> Result<(u64, u64), Refused> {
+    request_each(netfilter, DELETE, names, |_| {})
+}
+
+/// Gives connections the `attributes`; yields how many took them, and how many would not.
+pub fn change<'a>(
+    netfilter: &mut Requests,
+    names: impl IntoIterator<Item = (Family, &'a Name)>,
+    attributes: impl Fn(&mut Writer),
+) -> Result<(u64, u64), Refused> {
+    request_each(netfilter, CHANGE, names, attributes)
+}
+
+fn request_each<'a>(
+    netfilter: &mut Requests,
+    request: u16,
+    names: impl IntoIterator<Item = (Family, &'a Name)>,
+    attributes: impl Fn(&mut Writer),
+) -> Result<(u64, u64), Refused> {
     let names: Vec<_> = names.into_iter().collect();
-    let (mut ended, mut failed) = (0, 0);
+    let (mut done, mut failed) = (0, 0);
     for piece in names.chunks(PIECE) {
         let mut batch = Writer::default();
         for (family, name) in piece {
             let seq = netfilter.next_seq();
-            batch.message(DELETE, F_ACK, seq, |w| {
+            batch.message(request, F_ACK, seq, |w| {
                 header(w, family.number(), 0);
                 name.iter().for_each(|(kind, value)| w.attr(*kind, value));
+                attributes(w);
             });
         }
         let refused = netfilter.send(&batch)?;
         // Gone by itself meanwhile: as good.
         failed += refused.iter().filter(|e| e.errno != nix::libc::ENOENT).count() as u64;
-        ended += (piece.len() - refused.len().min(piece.len())) as u64;
+        done += (piece.len() - refused.len().min(piece.len())) as u64;
     }
-    Ok((ended, failed))
+    Ok((done, failed))
 }
 
 /// Source address of a tuple.

@@ -1,7 +1,9 @@
 //! The kernel's netlink interface: messages ([`codec`]), requests ([`socket`], [`lists`]),
 //! notifications ([`events`]), nftables ([`nft`]), tracked connections ([`conntrack`]), parameters
-//! ([`devconf`], [`sysctl`]), and threads that own such sockets ([`thread`]).
+//! ([`devconf`], [`sysctl`]), and threads that own such sockets ([`thread`]). Beside it, loading
+//! eBPF programs ([`bpf`]).
 
+pub mod bpf;
 pub mod bypass;
 pub mod codec;
 pub mod conntrack;

@@ -14,6 +14,7 @@ use weft_proto::Family;
 
 use crate::state::Protocol;
 use crate::verdict::Flow;
+use weft_host::linux;
 use weft_host::rate_limit::LogSampler;
 use weft_netlink::bypass::Bypass;
 use weft_netlink::codec::{Writer, attr};
@@ -214,24 +215,12 @@ fn end(job: &Job, judge: &Judge) -> Result<(Outcome, bool), Refused> {
 }
 
 /// Of the kernel that runs, which does not change.
-static FINDS_ANSWERERS: LazyLock<bool> = LazyLock::new(|| finds_answerers(&release()));
-
-/// Of the kernel that runs. Ubuntu's is "5.15.0" for ever, and tells elsewhere what is in it:
-/// `Ubuntu 5.15.0-91.101-generic 5.15.131`.
-fn release() -> String {
-    let signature = std::fs::read_to_string("/proc/version_signature").unwrap_or_default();
-    match signature.split_whitespace().nth(2) {
-        Some(contained) => contained.to_owned(),
-        None => std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default(),
-    }
-}
+static FINDS_ANSWERERS: LazyLock<bool> = LazyLock::new(|| finds_answerers(linux::version()));
 
 /// The kernel finds connections by who answers them. Before Linux 5.15.6 it finds none; what a
 /// distribution has mended in its "5.15.0", that number does not say.
-fn finds_answerers(release: &str) -> bool {
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit());
-    let mut next = || numbers.next().and_then(|n| n.parse::<u32>().ok()).unwrap_or(0);
-    (next(), next(), next()) >= (5, 15, 6)
+fn finds_answerers(version: [u32; 3]) -> bool {
+    version >= [5, 15, 6]
 }
 
 /// Asks for the entries of a family; with an address for those that it opened or, as `reply`, for
@@ -379,10 +368,10 @@ mod tests {
     #[test]
     fn only_newer_kernels_are_asked_for_who_answers() {
         for new in ["5.15.6", "5.15.153.1-microsoft-standard-WSL2", "5.16.0", "6.12-rc1", "7.0\n"] {
-            assert!(finds_answerers(new), "{new}");
+            assert!(finds_answerers(linux::parse(new)), "{new}");
         }
         for old in ["5.15.0-91-generic", "5.15.5", "5.15", "5.14.0-427.el9", "", "?", "x-6.1"] {
-            assert!(!finds_answerers(old), "{old}");
+            assert!(!finds_answerers(linux::parse(old)), "{old}");
         }
     }
 

@@ -151,6 +151,7 @@ fn facts(agent: &Agent) -> NodeFacts {
         rp_filter_all: 1,
         accepts_ra: Vec::new(),
         lightweight: true,
+        fast_path: false,
     }
 }
 

@@ -1,7 +1,7 @@
 # What is empty here stays as deploy/daemonset.yaml has it.
 
 # Variables of the agent: docs/configuration.md. A list becomes one value with commas; `off`, `no`
-# and `false` all mean off. Metrics port, probes and the capability for FAST_PATH follow by themselves.
+# and `false` all mean off. Metrics port and probes follow by themselves; with FAST_PATH: auto, the capability BPF.
 env: {}
   # IPALLOC_RANGE: 10.244.0.0/16    # your cluster's range for pods. Set it before you install:
   #                                 # later you can only add to it

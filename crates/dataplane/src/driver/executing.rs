@@ -19,7 +19,7 @@ impl Driver {
         }
         self.findings.news = true;
         crate::host_parameters::note(
-            self.config.forwarding_note.as_ref(),
+            self.config.run_dir.as_deref(),
             &plan.ops,
             &self.seen.observed,
         );

@@ -49,7 +49,7 @@ impl Driver {
             }
         }
         self.keep_adopted();
-        self.fast.reconcile(&mut self.sockets.kernel.raw, &self.seen.observed.links);
+        self.fast.devices_changed(&self.seen.observed);
         self.schedule_reap();
         if let Ok(Some(what)) = &repaired {
             self.note_repair(1, what);
@@ -81,6 +81,23 @@ impl Driver {
     pub(crate) fn parameters_changed(&self) -> bool {
         let found = sysctl::read(self.goal.desired.sysctls.keys().cloned());
         found.iter().any(|(path, value)| self.seen.observed.sysctls.get(path) != Some(value))
+    }
+
+    /// Does what is due for the fast path.
+    pub(crate) fn tend_fast_path(&mut self) -> Result<(), DataplaneError> {
+        let Sockets { kernel, nft, .. } = &mut self.sockets;
+        // The network before may get its pods back, as it has wired them.
+        let no_places = self.config.before.is_some();
+        if !self.fast.tick(&mut kernel.raw, nft, &self.seen.observed, no_places) {
+            return Ok(());
+        }
+        // The plugin has loaded the programs. That their rules are missing is nothing to repair.
+        if self.config.fast_path != self.fast.is_on() && self.goal.intent.is_some() {
+            self.wait_for_reaper();
+            self.renew_all()?;
+        }
+        self.report(false);
+        Ok(())
     }
 
     /// Others' routing rules must not lead packets for pods elsewhere.
@@ -179,12 +196,12 @@ impl Driver {
     /// the setting, and would look as if the host had always forwarded.
     pub(crate) fn note_forwarding(&mut self, ops: &[Op]) {
         let turns_on = |op: &Op| matches!(op, Op::SetSysctl(path, _) if *path == forwarding("all"));
-        let Some(note) = self.config.forwarding_note.as_ref() else { return };
+        let Some(note) = self.config.forwarding_note() else { return };
         if !ops.iter().any(turns_on) {
             return;
         }
         self.seen.observed.host.forwards_by_us = true;
-        if let Err(error) = std::fs::write(note, "") {
+        if let Err(error) = std::fs::write(&note, "") {
             tracing::warn!(
                 "cannot write {}: {error}; devices that come later may miss their IPv6 router: \
                  make RUN_DIR writable, and set their accept_ra to 2",
@@ -211,7 +228,7 @@ impl Driver {
         let routers = routers(&observed.host, own.first().map(|(dev, _)| &**dev));
         paths.extend(routers.flat_map(|dev| [accept_ra(dev), forwarding(dev)]));
         observed.sysctls = sysctl::read(paths);
-        if let Some(note) = &self.config.forwarding_note {
+        if let Some(note) = self.config.forwarding_note() {
             let (known, noted) = (self.seen.observed.host.forwards_by_us, note.exists());
             observed.host.forwards_by_us = known || noted;
             if known && !noted {

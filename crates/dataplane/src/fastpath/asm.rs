@@ -54,10 +54,11 @@ pub(crate) enum Size {
 pub(crate) enum Alu {
     Add = 0x00,
     Sub = 0x10,
+    Mul = 0x20,
     Or = 0x40,
     And = 0x50,
-    Shl = 0x60,
     Shr = 0x70,
+    Xor = 0xa0,
     Mov = 0xb0,
 }
 
@@ -76,6 +77,7 @@ pub(crate) enum If {
 
 const LOAD: u8 = 0x61;
 const STORE: u8 = 0x63;
+const ATOMIC: u8 = 0xc3;
 const ALU64: u8 = 0x07;
 const JUMP: u8 = 0x05;
 const BY_REG: u8 = 0x08;
@@ -131,6 +133,11 @@ impl Asm {
         self.push(STORE | size as u8, base, from.0, offset, 0)
     }
 
+    /// Adds to eight bytes that other processors add to as well.
+    pub(crate) fn atomic_add(&mut self, base: Reg, offset: i16, from: Reg) -> &mut Self {
+        self.push(ATOMIC | Size::B8 as u8, base, from.0, offset, 0)
+    }
+
     fn number64(&mut self, to: Reg, kind: u8, [low, high]: [i32; 2]) -> &mut Self {
         self.push(NUMBER64, to, kind, 0, low).push(0, Reg(0), 0, 0, high)
     }
@@ -140,14 +147,14 @@ impl Asm {
         self.number64(to, 0, [half(0), half(32)])
     }
 
-    /// The map of that descriptor, for a call.
-    pub(crate) fn map(&mut self, to: Reg, fd: i32) -> &mut Self {
-        self.number64(to, MAP, [fd, 0])
+    /// The map with that number in its bundle, for a call.
+    pub(crate) fn map(&mut self, to: Reg, map: i32) -> &mut Self {
+        self.number64(to, MAP, [map, 0])
     }
 
     /// Where the first value of an array lies.
-    pub(crate) fn map_value(&mut self, to: Reg, fd: i32) -> &mut Self {
-        self.number64(to, MAP_VALUE, [fd, 0])
+    pub(crate) fn map_value(&mut self, to: Reg, map: i32) -> &mut Self {
+        self.number64(to, MAP_VALUE, [map, 0])
     }
 
     pub(crate) fn jump(

@@ -1,14 +1,18 @@
 //! Programs on devices: where they belong, where they are, and the difference.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use nix::libc::{RTM_DELTFILTER, RTM_GETQDISC, RTM_GETTFILTER, RTM_NEWQDISC, RTM_NEWTFILTER};
 use weft_host::collections::CollectTree;
 use weft_proto::Family;
 use weft_proto::names::{VXLAN, is_host_ifname};
 
-use super::program::{Side, ethertype};
-use crate::model::{Kind, Link};
+use super::layout::ethertype;
+use super::program::Side;
+use super::watchers::{Watched, Watcher};
+use crate::apply::{hold_neighbour, set_neighbour};
+use crate::model::{Kind, Link, Mac};
 use weft_netlink::codec::{F_ACK, F_CREATE, Writer, attr, text, u32_at};
 use weft_netlink::socket::{Refused, Requests};
 
@@ -18,7 +22,7 @@ const BESIDE: u32 = 0xffff_fff1;
 const INCOMING: u32 = 0xffff_fff2;
 const OUTGOING: u32 = 0xffff_fff3;
 const HANDLE: u32 = 0xffff_0000;
-/// Ours among the filters of a device; others' usual ones come before it. That for IPv6 has the next.
+/// Ours among the filters of a device. That for IPv6 has the next.
 const PRIORITY: u32 = 6784;
 /// Our places at a device.
 const SLOTS: [(Family, u32); 4] = [
@@ -29,19 +33,19 @@ const SLOTS: [(Family, u32); 4] = [
 ];
 /// What has room for programs, and nothing else.
 const PLACE: &str = "clsact";
-/// Devices that are asked at once for their programs: the answers must fit the receive buffer.
-const BATCH: usize = 32;
 
 /// Something for what comes in and for what leaves: of IPv4, then of IPv6.
-pub(crate) type Slots<T> = [Option<T>; 4];
+pub(super) type Slots<T> = [Option<T>; 4];
 
 /// What hangs on a device.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Queues {
+pub(super) struct Queues {
     /// Something shapes what leaves by it, and so what a pod receives.
     pub shaped: bool,
     /// Kind of what stands beside the queue, if there is something.
     pub beside: Option<String>,
+    /// Another program has a filter there.
+    pub filtered: bool,
     /// Programs in our places, by number.
     pub programs: Slots<u32>,
 }
@@ -50,14 +54,20 @@ impl Queues {
     fn has_place(&self) -> bool {
         self.beside.as_deref() == Some(PLACE)
     }
+
+    /// What the fast path would evade here.
+    pub(super) fn watcher(&self) -> Option<Watcher> {
+        let filtered = self.filtered || self.beside.is_some() && !self.has_place();
+        self.shaped.then_some(Watcher::Limit).or(filtered.then_some(Watcher::Filter))
+    }
 }
 
 /// By index of the device.
-pub(crate) type Devices = BTreeMap<u32, Queues>;
+pub(super) type Devices = BTreeMap<u32, Queues>;
 
 /// What is to be done at a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Change {
+pub(super) enum Change {
     /// Programs in the place of whatever is there.
     Attach(Side),
     /// The same, after a place for them is made.
@@ -65,64 +75,45 @@ pub(crate) enum Change {
     Detach,
 }
 
-/// Where the programs belong: host ends of pods and the tunnel, if that is lightweight, unless a
-/// bandwidth limit is on them, which the short way would evade. A device is known to the programs by
-/// half its index: of two that share it, one is left out.
-pub(crate) fn places(links: &BTreeMap<String, Link>, devices: &Devices) -> BTreeMap<u32, Side> {
-    let mut known = BTreeSet::from([0]);
+/// The devices that can have programs: host ends of pods, and the tunnel if it is lightweight.
+pub(super) fn candidates(links: &BTreeMap<String, Link>) -> BTreeMap<u32, Side> {
     let side = |(name, link): (&String, &Link)| {
         // An ADD is still at work at a host end without an alias.
         let wired = is_host_ifname(name) && link.alias.is_some();
         let side = if name == VXLAN { Side::Tunnel } else { Side::Pod };
         let plain = matches!(link.kind, Kind::Vxlan { external: false, .. });
-        (wired || name == VXLAN && !plain).then_some((side, link.index))
+        (wired || name == VXLAN && !plain).then_some((link.index, side))
     };
-    let mut all: Vec<_> = links.iter().filter_map(side).collect();
-    // The tunnel before any pod, pods as they came.
-    all.sort_by_key(|(side, index)| (*side != Side::Tunnel, *index));
-    all.retain(|(_, index)| {
-        let free = devices
-            .get(index)
-            .is_none_or(|queues| !queues.shaped && (queues.beside.is_none() || queues.has_place()));
-        free && known.insert(index & 0xffff)
-    });
-    all.into_iter().map(|(side, index)| (index, side)).collect_tree()
+    links.iter().filter_map(side).collect_tree()
 }
 
-/// What to change so that exactly the devices in `places` have the programs `wanted` of their
-/// side. To make a place on a device that is up costs packets, so a host end has one from its
-/// ADD, or none; one that had it in this life (`had`) gets it back.
-pub(crate) fn changes(
-    places: &BTreeMap<u32, Side>,
+/// What to change so that exactly the `candidates` that are not `watched` have the programs `wanted`
+/// of their side.
+pub(super) fn changes(
+    candidates: &BTreeMap<u32, Side>,
+    watched: &Watched,
     devices: &Devices,
-    had: &BTreeSet<u32>,
     wanted: impl Fn(Side) -> Slots<u32>,
 ) -> BTreeMap<u32, Change> {
     let mut out = BTreeMap::new();
-    for (index, side) in places {
-        let queues = devices.get(index);
-        if queues.is_some_and(Queues::has_place) {
-            let there = queues.map(|queues| queues.programs);
-            if there != Some(wanted(*side)) {
-                out.insert(*index, Change::Attach(*side));
-            }
-        } else if *side == Side::Tunnel || had.contains(index) {
-            out.insert(*index, Change::MakePlace(*side));
+    let belongs = |index: &u32| candidates.contains_key(index) && !watched.contains_key(index);
+    for (index, side) in candidates.iter().filter(|(index, _)| belongs(index)) {
+        match devices.get(index).filter(|queues| queues.has_place()) {
+            Some(queues) if queues.programs == wanted(*side) => {}
+            Some(_) => drop(out.insert(*index, Change::Attach(*side))),
+            None => drop(out.insert(*index, Change::MakePlace(*side))),
         }
     }
     for (index, queues) in devices {
-        if !places.contains_key(index) && queues.programs != [None; 4] {
+        if !belongs(index) && queues.programs != [None; 4] {
             out.insert(*index, Change::Detach);
         }
     }
     out
 }
 
-/// The queues of all devices, and the programs in our places at those in `links`.
-pub(crate) fn devices(
-    route: &mut Requests,
-    links: &BTreeMap<String, Link>,
-) -> Result<Devices, Refused> {
+/// The queues of all devices, and the filters of those that have a place for programs.
+pub(super) fn devices(route: &mut Requests) -> Result<Devices, Refused> {
     let mut out = Devices::new();
     route.dump(
         RTM_GETQDISC,
@@ -131,20 +122,16 @@ pub(crate) fn devices(
             let _ = read(payload, &mut out);
         },
     )?;
-    let may = |index: &u32| out.get(index).is_some_and(Queues::has_place);
-    let with: Vec<u32> = links.values().map(|link| link.index).filter(may).collect();
-    for some in with.chunks(BATCH) {
-        let mut batch = Writer::default();
-        for device in some {
-            for slot in SLOTS {
-                let seq = route.next_seq();
-                batch.message(RTM_GETTFILTER, 0, seq, |w| filter(w, *device, slot));
-            }
+    for (device, queues) in out.iter_mut().filter(|(_, queues)| queues.has_place()) {
+        for parent in [INCOMING, OUTGOING] {
+            route.dump(
+                RTM_GETTFILTER,
+                |w| header(w, *device, 0, parent, 0),
+                |_, payload| {
+                    let _ = read_filter(payload, parent, queues);
+                },
+            )?;
         }
-        // What is refused is not there.
-        route.converse(&batch, |_, payload| {
-            let _ = read_program(payload, &mut out);
-        })?;
     }
     Ok(out)
 }
@@ -160,15 +147,19 @@ fn read(payload: &[u8], out: &mut Devices) -> Option<()> {
     Some(())
 }
 
-fn read_program(payload: &[u8], out: &mut Devices) -> Option<()> {
+fn read_filter(payload: &[u8], parent: u32, queues: &mut Queues) -> Option<()> {
     const OPTIONS: u16 = 2;
     const ID: u16 = 11;
-    let queues = out.get_mut(&u32_at(payload, 4)?)?;
-    let id = attr(payload.get(20..)?, OPTIONS).and_then(|bpf| u32_at(attr(bpf, ID)?, 0));
-    let found = (u32_at(payload, 16)?, u32_at(payload, 12)?);
-    let at = SLOTS.iter().position(|(family, parent)| (info(*family), *parent) == found)?;
+    let found = (u32_at(payload, 16)?, parent);
+    let Some(at) = SLOTS.iter().position(|(family, parent)| (info(*family), *parent) == found)
+    else {
+        queues.filtered = true;
+        return None;
+    };
+    // The first message for a priority is a heading, without options.
+    let options = attr(payload.get(20..)?, OPTIONS)?;
     // One without a number is not one of ours either.
-    queues.programs[at] = Some(id.unwrap_or(0));
+    queues.programs[at] = Some(attr(options, ID).and_then(|id| u32_at(id, 0)).unwrap_or(0));
     Some(())
 }
 
@@ -188,26 +179,43 @@ fn filter(w: &mut Writer, device: u32, (family, parent): (Family, u32)) {
     w.attr_str(1, "bpf");
 }
 
-/// Makes the place for programs on a device. If it is up, the kernel stops it for that long,
-/// up to some milliseconds, and drops what would leave by it.
-pub(crate) fn make_place(route: &mut Requests, device: u32) -> Result<(), Refused> {
+/// Makes the place for programs on a device. If it is up, the kernel stops it for that long, up to
+/// some milliseconds, and drops what would leave by it. So its `neighbours` are unresolved meanwhile:
+/// packets for them wait, up to `unres_qlen_bytes`. All is one system call, which ends also if the
+/// agent is killed.
+pub(crate) fn make_place(
+    route: &mut Requests,
+    device: u32,
+    neighbours: &[(IpAddr, Mac)],
+) -> Result<(), Refused> {
     let mut batch = Writer::default();
+    for (address, _) in neighbours {
+        hold_neighbour(&mut batch, route.next_seq(), device, *address);
+    }
     batch.message(RTM_NEWQDISC, F_CREATE | F_ACK, route.next_seq(), |w| {
         header(w, device, HANDLE, BESIDE, 0);
         w.attr_str(1, PLACE);
     });
+    for (address, mac) in neighbours {
+        set_neighbour(&mut batch, route.next_seq(), device, *address, mac);
+    }
     route.send(&batch)?.into_iter().next().map_or(Ok(()), Err)
 }
 
 /// Puts programs on a device, or new ones in the place of those of an earlier life,
 /// without a packet that finds none. Those for which there is no new one are taken away.
-pub(crate) fn attach(
+pub(super) fn attach(
     route: &mut Requests,
     device: u32,
     programs: Slots<i32>,
 ) -> Result<(), Refused> {
     let (mut batch, mut removals) = (Writer::default(), Vec::new());
-    for (slot, program) in SLOTS.into_iter().zip(programs).rev() {
+    let mut all: Vec<_> = SLOTS.into_iter().zip(programs).collect();
+    if programs == [None; 4] {
+        // The kernel waits for all processors when the first filter of a list changes twice.
+        all.reverse();
+    }
+    for (slot, program) in all {
         let seq = route.next_seq();
         let Some(program) = program else {
             removals.push(seq);
@@ -229,6 +237,6 @@ pub(crate) fn attach(
 }
 
 /// Takes them away, if they are there.
-pub(crate) fn detach(route: &mut Requests, device: u32) -> Result<(), Refused> {
+pub(super) fn detach(route: &mut Requests, device: u32) -> Result<(), Refused> {
     attach(route, device, [None; 4])
 }

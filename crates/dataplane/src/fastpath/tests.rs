@@ -1,16 +1,17 @@
 //! Where programs belong, and what is said of them.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use proptest::prelude::*;
 use weft_proto::attachment::{Alias, AttachmentKey};
 use weft_proto::names::{POD_GROUP, VXLAN, host_ifname};
 
-use super::attach::{Change, Devices, Queues, Slots, changes, places};
+use super::Placement;
+use super::attach::{Change, Devices, Queues, Slots, candidates, changes};
+use super::loading::may_load;
 use super::program::Side;
-use super::{FastPath, forbidden, limits};
+use super::watchers::{Watched, Watcher};
 use crate::model::{Kind, Link};
 use crate::tests::pure;
 
@@ -31,9 +32,9 @@ fn host_end(index: u32, wired: bool) -> Link {
 fn queues() -> impl Strategy<Value = Queues> {
     let beside = prop::sample::select(vec![None, Some("clsact"), Some("ingress")]);
     let programs = prop::array::uniform4(prop::option::of(1_u32..4));
-    (any::<bool>(), beside, programs).prop_map(|(shaped, beside, programs)| {
+    (any::<[bool; 2]>(), beside, programs).prop_map(|([shaped, filtered], beside, programs)| {
         let programs = if beside == Some("clsact") { programs } else { [None; 4] };
-        Queues { shaped, beside: beside.map(str::to_owned), programs }
+        Queues { shaped, filtered, beside: beside.map(str::to_owned), programs }
     })
 }
 
@@ -57,83 +58,45 @@ fn apply(devices: &mut Devices, index: u32, change: Change) {
 
 proptest! {
     #[test]
-    fn whatever_is_found_is_brought_to_what_is_wanted(
+    fn programs_end_up_exactly_where_nothing_is_evaded(
         devices in prop::collection::btree_map(1_u32..12, queues(), 0..12),
-        places in prop::collection::btree_map(2_u32..12, Just(Side::Pod), 0..12),
-        had in prop::collection::btree_set(1_u32..12, 0..6),
-        tunnel in any::<bool>(),
+        candidates in prop::collection::btree_map(1_u32..12, Just(Side::Pod), 0..12),
+        mut watched in prop::collection::btree_map(1_u32..12, Just(Watcher::Capture), 0..4),
     ) {
-        // Places are never where something else is.
-        let free = |index: &u32| {
-            devices.get(index).is_none_or(|queues| queues.beside.as_deref() != Some("ingress"))
-        };
-        let mut places = places;
-        places.extend(tunnel.then_some((1, Side::Tunnel)));
-        places.retain(|index, _| free(index));
+        let captured: Watched = watched.clone();
+        watched.extend(devices.iter().filter_map(|(index, it)| Some((*index, it.watcher()?))));
         let mut after = devices.clone();
-        for (index, change) in changes(&places, &devices, &had, wanted) {
-            let up = matches!(change, Change::MakePlace(_));
-            prop_assert!(!up || index == 1 || had.contains(&index), "packets of {index} are lost");
+        for (index, change) in changes(&candidates, &watched, &devices, wanted) {
             apply(&mut after, index, change);
         }
-        for (index, queues) in &after {
-            let there = places.get(index).filter(|_| queues.beside.is_some());
-            let expected = there.map_or([None; 4], |side| wanted(*side));
-            prop_assert_eq!(queues.programs, expected, "{}", index);
+        for index in 1..12 {
+            let evades = captured.contains_key(&index) || devices.get(&index).is_some_and(|it| {
+                it.shaped || it.filtered || it.beside.as_deref() == Some("ingress")
+            });
+            let expected = candidates.get(&index).filter(|_| !evades).map(|side| wanted(*side));
+            let found = after.get(&index).map(|it| it.programs);
+            prop_assert_eq!(found.unwrap_or_default(), expected.unwrap_or_default(), "{}", index);
         }
-        prop_assert!(changes(&places, &after, &had, wanted).is_empty());
+        prop_assert!(changes(&candidates, &watched, &after, wanted).is_empty());
     }
 }
 
-proptest! {
-    #[test]
-    fn programs_are_where_nothing_is_evaded(
-        ports in prop::collection::btree_map(
-            // Indexes that share their lower half are the rule here, not the exception.
-            (0_u32..3, 1_u32..12).prop_map(|(high, low)| high << 16 | low),
-            (any::<bool>(), prop::option::of(queues())),
-            0..12,
-        ),
-        tunnel in prop::option::of(1_u32..12),
-    ) {
-        let mut links = BTreeMap::new();
-        let mut devices = Devices::new();
-        let mut wired = BTreeSet::new();
-        for (index, (is_wired, queues)) in &ports {
-            if Some(*index) == tunnel {
-                continue;
-            }
-            let name = host_ifname(&index.to_string(), "eth0");
-            links.insert(name, host_end(*index, *is_wired));
-            wired.extend(is_wired.then_some(*index));
-            devices.extend(queues.clone().map(|queues| (*index, queues)));
-        }
-        if let Some(index) = tunnel {
-            links.insert(VXLAN.to_owned(), link(index));
-        }
-        let found = places(&links, &devices);
-        let free = |index: &u32| devices.get(index).is_none_or(|queues| {
-            !queues.shaped && queues.beside.as_deref() != Some("ingress")
-        });
-        let halves: BTreeSet<u32> = found.keys().map(|index| index & 0xffff).collect();
-        prop_assert_eq!(halves.len(), found.len());
-        for link in links.values() {
-            let port = wired.contains(&link.index) && free(&link.index);
-            match found.get(&link.index) {
-                Some(Side::Tunnel) => prop_assert_eq!(Some(link.index), tunnel),
-                Some(Side::Pod) => prop_assert!(port),
-                None => prop_assert!(!port || halves.contains(&(link.index & 0xffff))),
-            }
-        }
-        prop_assert_eq!(tunnel.is_some(), found.values().any(|side| *side == Side::Tunnel));
-    }
+#[test]
+fn wired_pods_and_the_tunnel_can_have_programs() {
+    let links = BTreeMap::from([
+        (VXLAN.to_owned(), link(2)),
+        ("eth0".to_owned(), link(3)),
+        (host_ifname("a", "eth0"), host_end(4, true)),
+        (host_ifname("b", "eth0"), host_end(5, false)),
+    ]);
+    assert_eq!(candidates(&links), [(2, Side::Tunnel), (4, Side::Pod)].into());
 }
 
 #[test]
 fn what_the_kernel_refuses_for_a_day_is_said_once() {
     let start = Instant::now();
     let refused = || Some("Invalid argument (os error 22)".to_owned());
-    let mut fast = FastPath::new(false, Arc::default());
+    let mut fast = Placement::default();
     let looks = (0..86_400).step_by(30).map(|s| start + Duration::from_secs(s));
     let said = looks.filter(|now| fast.note(refused(), *now).is_some()).count();
     assert_eq!(said, 1);
@@ -142,20 +105,8 @@ fn what_the_kernel_refuses_for_a_day_is_said_once() {
 }
 
 #[test]
-fn what_forbids_programs_is_named() {
-    let told = |capabilities: &str, seccomp: &str| {
-        forbidden(&format!("Name:\tagent\nCapEff:\t{capabilities}\nSeccomp:\t{seccomp}\n"))
-    };
-    let [without, with] = ["0000000000003000", "0000008000003000"];
-    assert!(told(without, "2").contains("no CAP_BPF"));
-    assert!(told(with, "2").contains("seccomp"));
-    assert!(told(with, "0").contains("security module"));
-    assert!(forbidden("").contains("no CAP_BPF"));
-}
-
-#[test]
-fn where_tunnels_are_not_known_the_short_way_ends_at_the_node() {
-    let invalid = -i64::from(nix::libc::EINVAL);
-    assert_eq!([limits(false, 0), limits(true, 0), limits(true, invalid)], [None; 3]);
-    assert!(limits(false, invalid).is_some_and(|why| why.contains("needs Linux 5.19")));
+fn only_an_agent_with_the_right_tries_to_load() {
+    let may = |capabilities: &str| may_load(&format!("Name:\tagent\nCapEff:\t{capabilities}\n"));
+    assert!(may("0000008000003000") && may("0000000000200000"));
+    assert!(!may("0000000000003000") && !may_load(""));
 }

@@ -6,6 +6,7 @@
 
 mod anti_spoofing;
 mod egress;
+pub(crate) mod fast_path;
 mod relay;
 pub(crate) mod ruleset;
 pub(crate) mod traffic;

@@ -10,8 +10,7 @@ use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN, WIREGUARD};
 
 use crate::DataplaneConfig;
 use crate::desired::condition;
-use crate::fastpath;
-use crate::firewall::{anti_spoofing, egress, relay, traffic};
+use crate::firewall::{anti_spoofing, egress, fast_path, relay, traffic};
 use crate::intent::{Intent, PodIntent};
 use weft_netlink::UDP;
 use weft_netlink::codec::ip;
@@ -172,7 +171,8 @@ pub(crate) fn ruleset(wanted: Wanted<'_>) -> Ruleset {
     let Wanted { ranges, host_ports, .. } = wanted;
     let mut out = Ruleset::default();
     let more: &[ChainSpec] = if host_ports { HOST_PORTS } else { &[] };
-    for (name, hook) in CHAINS.iter().chain(more) {
+    let busy = wanted.config.fast_path.then_some(&(fast_path::CHAIN, None));
+    for (name, hook) in CHAINS.iter().chain(more).chain(busy) {
         let hook =
             hook.map(|(kind, hook, priority)| Hook { kind: kind.to_owned(), hook, priority });
         let chain = Chain { hook, rules: Vec::new() };
@@ -314,13 +314,7 @@ fn filters(wanted: Wanted<'_>, add: &mut Add<'_>) {
     // Before the rule that ends the chain for SYNs and answers to them.
     egress::astray(wanted.ranges, add);
     if wanted.config.fast_path {
-        // Before the next rule, which ends the chain for answers to a SYN.
-        let has =
-            |family: &Family| wanted.ranges.iter().any(|range| Family::of_net(range) == *family);
-        for family in Family::ALL.into_iter().filter(has) {
-            let plain = Rule::default().version(family).plain_connection();
-            add("forward", plain.mark(fastpath::mark(family)));
-        }
+        fast_path::rules(add);
     }
     // Whether it is one of TCP matters only to what passes a tunnel.
     add("forward", Rule::default().syn().verdict(GOTO, Some("clamp")));

@@ -5,6 +5,7 @@
 #![allow(unsafe_code, reason = "getsockopt with structures that no crate has")]
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use ipnet::IpNet;
@@ -179,11 +180,7 @@ fn passed(all: &[u8], (first, policy): Forward, family: Family) -> Vec<&[u8]> {
 
 /// The policy drops, and no entry that packets can come to before it names all our devices.
 pub fn drops(all: &[u8], forward: Forward, family: Family) -> bool {
-    // Incoming and outgoing interface.
-    let places = match family {
-        Family::V4 => [16, 32],
-        Family::V6 => [64, 80],
-    };
+    let places = device_offsets(family);
     // A mask says what of the name is compared. If that is more than these letters, it is a single
     // device: perhaps the bridge, where no pod is.
     let is_ours = |name: usize, entry: &[u8]| {
@@ -201,13 +198,6 @@ const MASKS: usize = 32;
 
 /// A rule of this chain names a network that has addresses in common with one of `ranges`.
 pub fn names(all: &[u8], family: Family, chain: &str, ranges: &[IpNet]) -> bool {
-    let length = family.address_len();
-    // Source and destination, then their masks.
-    let net = |entry: &[u8], which: usize| {
-        let field = |n: usize| entry.get(n * length..(n + 1) * length);
-        let bits = field(which + 2)?.iter().map(|byte| byte.count_ones()).sum::<u32>();
-        IpNet::new(ip(field(which)?)?, u8::try_from(bits).ok()?).ok().filter(|_| bits > 0)
-    };
     let mut inside = false;
     entries(all, family).any(|entry| {
         if is_name(entry, family) {
@@ -215,9 +205,39 @@ pub fn names(all: &[u8], family: Family, chain: &str, ranges: &[IpNet]) -> bool 
             inside = name.map(text).as_deref() == Some(chain);
             return false;
         }
-        inside
-            && [0, 1].iter().filter_map(|which| net(entry, *which)).any(|net| meets(&net, ranges))
+        inside && networks(entry, family).any(|net| meets(&net, ranges))
     })
+}
+
+/// Source and destination of an entry, where it has them.
+fn networks(entry: &[u8], family: Family) -> impl Iterator<Item = IpNet> {
+    let length = family.address_len();
+    // Their masks follow them.
+    (0..2).filter_map(move |which| {
+        let field = |n: usize| entry.get(n * length..(n + 1) * length);
+        let bits = field(which + 2)?.iter().map(|byte| byte.count_ones()).sum::<u32>();
+        IpNet::new(ip(field(which)?)?, u8::try_from(bits).ok()?).ok().filter(|_| bits > 0)
+    })
+}
+
+/// The single addresses that entries name.
+pub(crate) fn hosts(all: &[u8], family: Family) -> impl Iterator<Item = IpAddr> {
+    let named = entries(all, family).flat_map(move |entry| networks(entry, family));
+    named.filter(|net| net.prefix_len() == net.max_prefix_len()).map(|net| net.addr())
+}
+
+/// Where an entry has the names of its incoming and outgoing device.
+fn device_offsets(family: Family) -> [usize; 2] {
+    match family {
+        Family::V4 => [16, 32],
+        Family::V6 => [64, 80],
+    }
+}
+
+/// The devices that entries name; empty for any.
+pub(crate) fn devices(all: &[u8], family: Family) -> impl Iterator<Item = &[u8]> {
+    let named = entries(all, family);
+    named.flat_map(move |entry| device_offsets(family).map(|at| entry.get(at..at + 16))).flatten()
 }
 
 /// The network has addresses in common with one of `ranges`.

@@ -3,5 +3,6 @@
 pub(crate) mod conntrack_usage;
 pub mod forward_chains;
 pub mod iptables_legacy;
+pub(crate) mod observers;
 pub mod policy_routing;
 pub(crate) mod tables;

@@ -346,7 +346,7 @@ fn a_device_that_comes_later_has_its_router_too() {
     let dir = TempDir::new();
     let note = dir.join("forwarding");
     let config = DataplaneConfig {
-        forwarding_note: Some(note.clone()),
+        run_dir: Some(dir.to_path_buf()),
         ..DataplaneConfig::new("n1", NodeId([1; 16]))
     };
     let handle = ns.start(config.clone());

@@ -42,7 +42,7 @@ const RTN_LOCAL: u32 = 2;
 const EQ: u32 = 0;
 const NEQ: u32 = 1;
 const LTE: u32 = 3;
-const GTE: u32 = 5;
+pub(super) const GTE: u32 = 5;
 
 pub const DROP: i32 = 0;
 pub const ACCEPT: i32 = 1;
@@ -94,7 +94,7 @@ impl Rule {
         self.compare(reg, NEQ, value)
     }
 
-    fn compare(self, reg: u32, how: u32, value: &[u8]) -> Self {
+    pub(super) fn compare(self, reg: u32, how: u32, value: &[u8]) -> Self {
         self.expr("cmp", |w| {
             w.attr_be32(1, reg);
             w.attr_be32(2, how);
@@ -421,22 +421,6 @@ impl Rule {
         })
         .mask(REG, &states.to_ne_bytes())
         .differs(REG, &[0; 4])
-    }
-
-    /// Of a connection that has been answered, and that nothing translates or reads
-    /// along with: what is on the wire is all there is to it.
-    pub fn plain_connection(self) -> Self {
-        const SEEN_REPLY: u32 = 1 << 1;
-        /// Source and destination NAT, sequence numbers adjusted, dying, template,
-        /// clash, helper, offloaded.
-        const SPECIAL: u32 =
-            1 << 4 | 1 << 5 | 1 << 6 | 1 << 9 | 1 << 11 | 1 << 12 | 1 << 13 | 1 << 14 | 1 << 15;
-        self.expr("ct", |w| {
-            w.attr_be32(1, REG);
-            w.attr_be32(2, 2); // status
-        })
-        .mask(REG, &(SEEN_REPLY | SPECIAL).to_ne_bytes())
-        .equals(REG, &SEEN_REPLY.to_ne_bytes())
     }
 
     /// The packet's mark has one of these bits.

@@ -1,6 +1,7 @@
 //! nftables: messages, expressions of rules, and parts of a table as values.
 
 pub mod batch;
+mod connection;
 pub mod expr;
 pub mod fib;
 pub mod nat;

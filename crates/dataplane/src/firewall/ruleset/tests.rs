@@ -83,8 +83,8 @@ fn most_rules_cost_the_packets_of_others_little() {
             let of_chain = all.iter().filter(|rule| rule.chain == chain);
             of_chain.filter(|rule| !costs_little(rule)).count()
         };
-        // Only for the mark of a detour, and for the way through two tunnels.
-        assert_eq!(["guard", "local", "arriving", "forward"].map(costly), [1, 0, 0, 1]);
+        // Only for the mark of a detour, the way through two tunnels, and busy connections.
+        assert_eq!(["guard", "local", "arriving", "forward"].map(costly), [1, 0, 0, 2]);
     }
 }
 

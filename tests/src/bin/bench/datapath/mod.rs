@@ -16,7 +16,7 @@ use self::load::{Load, Server};
 /// Least, median, greatest.
 type Spread = [f64; 3];
 
-/// weft with its fast path, and as it is by default.
+/// weft as it is installed, and with `FAST_PATH=off`.
 const OWN: [&str; 2] = ["weft", "weft, off"];
 /// As others are in clusters whose pods reach the outside: weft is to be no slower than the best.
 const OTHERS: [&str; 2] = ["bridge, masq", "routed, masq"];

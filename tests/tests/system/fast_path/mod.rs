@@ -1,34 +1,31 @@
-//! Established flows skip the host's network stack: only those that may, and nobody
-//! notices but the clock.
+//! Busy connections skip the host's network stack: only those that may, and nobody notices but the
+//! clock.
+
+mod others;
+mod policy;
+mod tracking;
 
 use std::fs::Permissions;
 use std::io::{Read, Write};
-use std::net::{IpAddr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, SocketAddr, SocketAddrV4, TcpListener, TcpStream};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrIn, bind, connect, setsockopt, socket, sockopt,
 };
-use serde_json::json;
-use weft_lab::netns::Netns;
-use weft_lab::pods::Shim;
-use weft_tests::apiserver::objects;
-use weft_tests::cluster::Builder;
+use weft_lab::pods::{Call, Shim};
 use weft_tests::datagrams::Datagrams;
-use weft_tests::policy_lab::{LabPod, PolicyLab};
-use weft_tests::stream::{Steady, bulk};
+use weft_tests::stream::{Steady, bulk, bulk_in};
 use weft_tests::{Cluster, Node, PATIENCE, Pod, Result, binaries, maps, wait_until};
 
 const PORT: u16 = 8080;
 const SERVICE: &str = "10.96.0.10";
 const CLIENT_PORT: u16 = 40_000;
 
-/// Counts packets on the forward hook from and to an address, refuses what connection
+/// Counts packets on the forward hook, refuses what connection
 /// tracking calls invalid, as kube-proxy does, and translates a service.
 fn rules(node: &Node, server: IpAddr) -> Result {
     let rules = format!(
@@ -37,8 +34,7 @@ fn rules(node: &Node, server: IpAddr) -> Result {
             chain forward {{
                 type filter hook forward priority -5;
                 ct state invalid drop
-                ip saddr {server} counter name seen
-                ip daddr {server} counter name seen
+                counter name seen
             }}
             chain services {{
                 type nat hook prerouting priority dstnat;
@@ -123,11 +119,35 @@ fn wait_programs(node: &Node) -> Result {
     Ok(())
 }
 
+/// Until hardly a packet of these streams passes the forward hook of a node with [`rules`].
+fn wait_fast(node: &Node, streams: &[Steady], after: &str) -> Result {
+    let what = format!("flows to skip the forward hook after {after}");
+    wait_until(&what, PATIENCE, || Ok(forwarded_of_200(node, streams)? < 40)).map(drop)
+}
+
+/// The packets on that hook during 200 echoes: 400 without the fast path.
+fn forwarded_of_200(node: &Node, streams: &[Steady]) -> Result<u64> {
+    let sum = || streams.iter().map(Steady::echoed).sum::<u64>();
+    let packets = seen(node)?;
+    let echoed = sum();
+    wait_until("more", PATIENCE, || Ok(sum() > echoed + 200))?;
+    Ok(seen(node)? - packets)
+}
+
+fn wait_status(node: &Node, expected: &str) -> Result {
+    wait_until(expected, PATIENCE, || {
+        let how = node.status()?.dataplane.fast_path;
+        ensure!(how == expected, "{how}");
+        Ok(true)
+    })
+    .map(drop)
+}
+
 /// Pods that a look has found: until then all takes the ordinary way.
 fn wait_short(node: &Node, from: &Pod, to: SocketAddr) -> Result {
     wait_until("packets to skip the forward hook", PATIENCE, || {
         let mut stream = dial(from, to)?;
-        echo(&mut stream, 10)?;
+        echo(&mut stream, 30)?;
         let before = seen(node)?;
         echo(&mut stream, 100)?;
         let packets = seen(node)? - before;
@@ -138,8 +158,8 @@ fn wait_short(node: &Node, from: &Pod, to: SocketAddr) -> Result {
 }
 
 #[test]
-fn only_what_nobody_translates_takes_the_short_way() -> Result {
-    let cluster = Cluster::builder().nodes(2).env("FAST_PATH", "auto").start()?;
+fn a_service_and_its_endpoint_are_kept_apart_on_one_port() -> Result {
+    let cluster = Cluster::builder().nodes(2).start()?;
     let pods = cluster.add_pods_on(&[1, 1, 2])?;
     let service = SocketAddr::new(SERVICE.parse()?, 80);
     for server in &pods[1..] {
@@ -151,6 +171,7 @@ fn only_what_nobody_translates_takes_the_short_way() -> Result {
             rules(node, server.address())?;
         }
         wait_short(cluster.node(1), &pods[0], direct)?;
+        wait_short(cluster.node(1), &pods[0], service)?;
         // However few its packets, tracking knows a connection as established: it would forget
         // another one within a minute.
         let mut brief = dial(&pods[0], direct)?;
@@ -209,7 +230,7 @@ fn both_families_take_the_short_way_over_either() -> Result {
     for underlay in ["192.0.2.0/24", "fd00:5e::/64"] {
         let builder =
             Cluster::builder().nodes(2).underlay(underlay).range("fd00:10::/48,10.32.0.0/12");
-        let cluster = builder.env("FAST_PATH", "auto").start()?;
+        let cluster = builder.start()?;
         let pods = cluster.add_pods_on(&[1, 1, 2])?;
         cluster.assert_reachable(&pods)?;
         cluster.nodes().iter().try_for_each(count_forwarded)?;
@@ -250,40 +271,8 @@ fn is_reset_and_expires(entry: &str) -> bool {
 }
 
 #[test]
-fn a_policy_ends_what_takes_the_short_way() -> Result {
-    let mut lab = PolicyLab::start(|builder| builder.env("FAST_PATH", "auto"))?;
-    lab.api.put(&objects::namespace("shop", &[]))?;
-    let server = lab.add("shop", "server", 1, &[("app", "server")])?;
-    let clients = [lab.add("shop", "near", 1, &[])?, lab.add("shop", "far", 2, &[])?];
-    rules(lab.cluster.node(1), server.address)?;
-    let netns = |pod: &LabPod| Netns::named(&pod.plan.netns);
-    let at = SocketAddr::new(server.address, 0);
-    let start = |client| Steady::start_in(&netns(client), &netns(&server), at);
-    let streams = clients.iter().map(start).collect::<Result<Vec<_>>>()?;
-    let sum = || streams.iter().map(Steady::echoed).sum::<u64>();
-    wait_until("both streams to skip the forward hook", PATIENCE, || {
-        let (echoed, packets) = (sum(), seen(lab.cluster.node(1))?);
-        wait_until("more", PATIENCE, || Ok(sum() > echoed + 200))?;
-        Ok(seen(lab.cluster.node(1))? < packets + 40)
-    })?;
-    let closed = json!({"podSelector": {"matchLabels": {"app": "server"}}, "ingress": []});
-    lab.api.put(&objects::network_policy("shop", "closed", closed))?;
-    lab.converge()?;
-    // Sooner than what is noted would be void by itself.
-    for stream in &streams {
-        wait_until("the stream to stand still", Duration::from_secs(9), || {
-            let echoed = stream.echoed();
-            // Longer than a busy machine keeps it from a processor.
-            std::thread::sleep(Duration::from_secs(1));
-            Ok(stream.echoed() == echoed)
-        })?;
-    }
-    Ok(())
-}
-
-#[test]
 fn flows_live_through_agents_that_come_and_go() -> Result {
-    let mut cluster = Cluster::builder().nodes(2).env("FAST_PATH", "auto").start()?;
+    let mut cluster = Cluster::builder().nodes(2).start()?;
     let pods = cluster.add_pods_on(&[1, 1, 2])?;
     for node in cluster.nodes() {
         rules(node, pods[0].address())?;
@@ -329,7 +318,7 @@ fn flows_live_through_agents_that_come_and_go() -> Result {
 /// moment, and neither wrong nor lost.
 #[test]
 fn what_others_take_away_comes_back() -> Result {
-    let cluster = Cluster::builder().nodes(2).env("FAST_PATH", "auto").start()?;
+    let cluster = Cluster::builder().nodes(2).start()?;
     let pods = cluster.add_pods_on(&[1, 1, 2])?;
     let node = cluster.node(1);
     rules(node, pods[0].address())?;
@@ -338,20 +327,12 @@ fn what_others_take_away_comes_back() -> Result {
     let streams = pods[1..].iter().map(start).collect::<Result<Vec<_>>>()?;
     let start = |other| Datagrams::start(&pods[0], other, Duration::from_millis(1));
     let datagrams = pods[1..].iter().map(start).collect::<Result<Vec<_>>>()?;
-    let short = |after: &str| {
-        let sum = || streams.iter().map(Steady::echoed).sum::<u64>();
-        wait_until(&format!("flows to skip the forward hook after {after}"), PATIENCE, || {
-            let (echoed, packets) = (sum(), seen(node)?);
-            wait_until("more", PATIENCE, || Ok(sum() > echoed + 200))?;
-            Ok(seen(node)? < packets + 40)
-        })
-    };
+    let short = |after: &str| wait_fast(node, &streams, after);
     short("the start")?;
-    let forgotten = maps::empty("weft_flows")?;
-    ensure!(forgotten > 0, "no flow was noted");
-    short("all notes were taken away")?;
-    ensure!(maps::zero("weft_state")? > 0, "no map of that name");
-    short("the number that voids notes was overwritten")?;
+    for map in ["weft_flows", "weft_state"] {
+        ensure!(maps::zero(node.agent()?.pid(), map)? > 0, "nothing was in {map}");
+        short(&format!("{map} was overwritten"))?;
+    }
     for side in ["ingress", "egress"] {
         for device in devices(node)? {
             node.exec(&["tc", "filter", "del", "dev", &device, side])?;
@@ -379,180 +360,150 @@ fn what_others_take_away_comes_back() -> Result {
     streams.into_iter().try_for_each(|stream| stream.stop().map(drop))
 }
 
-/// A pod whose ADD was told nothing of it has none, since to make a place now would cost
-/// it packets.
+/// As after an upgrade. The kernel stops a device while it gets a place for programs.
 #[test]
-fn pods_from_before_are_left_alone() -> Result {
-    let cluster = Cluster::builder().nodes(1).env("FAST_PATH", "auto").start()?;
+fn pods_from_before_get_it_without_losing_a_packet() -> Result {
+    let cluster = Cluster::builder().nodes(1).range("10.32.0.0/12,fd00:10::/48").start()?;
     let node = cluster.node(1);
-    let before = Pod::attach(Shim { fast_path: false, ..node.shim() }, node.sandbox()?)?;
-    let after = node.add_pod()?;
-    wait_until("programs on one port", PATIENCE, || {
-        let how = node.status()?.dataplane.fast_path;
-        ensure!(how == "on (pods without it: 1)", "{how}");
-        Ok(true)
-    })?;
-    let queues = node.exec(&["tc", "qdisc"])?;
-    // The tunnel's, and that of one pod.
-    ensure!(queues.matches("clsact").count() == 2, "{queues}");
-    before.wait_ping(after.address(), PATIENCE)?;
-    before.detach()?;
-    wait_until("no pod to be without", PATIENCE, || is_on(node))?;
+    let attach = |_| Pod::attach(Shim { fast_path: false, ..node.shim() }, node.sandbox()?);
+    let pods = (0..4).map(attach).collect::<Result<Vec<_>>>()?;
+    rules(node, pods[0].address())?;
+    let start = |other| Datagrams::start(&pods[0], other, Duration::from_millis(1));
+    let datagrams = pods[1..].iter().map(start).collect::<Result<Vec<_>>>()?;
+    let streams = [Steady::start(&pods[0], &pods[1])?];
+    let places = node.exec(&["tc", "qdisc"])?;
+    ensure!(places.matches("clsact").count() == 1, "plugins after ours may need none: {places}");
+    wait_programs(node)?;
+    wait_fast(node, &streams, "they got a place")?;
+    for flow in datagrams {
+        let tally = flow.stop()?;
+        ensure!(tally.lost.is_empty(), "lost of {}: {:?}", tally.sent, tally.lost);
+    }
+    wait_status(node, "on")?;
+    ensure!(node.status()?.dataplane.repairs == 0, "{:?}", node.status()?.dataplane);
     let installed = std::fs::read_to_string(node.spec().conf_dir().join("10-weft.conflist"))?;
     ensure!(installed.contains("\"fastPath\": true"), "{installed}");
     Ok(())
 }
 
-/// One flow from a port of its own, to whoever has that address.
-struct Caller {
-    sent: Arc<AtomicU64>,
-    answered: Arc<AtomicU64>,
-    stop: Arc<AtomicBool>,
-}
-
-impl Caller {
-    fn start(pod: &LabPod, to: SocketAddr) -> Result<Self> {
-        let netns = Netns::named(&pod.plan.netns);
-        let socket = netns.run(|| UdpSocket::bind((pod.address, CLIENT_PORT)))??;
-        socket.connect(to)?;
-        socket.set_read_timeout(Some(Duration::from_millis(1)))?;
-        let caller = Self { sent: Arc::default(), answered: Arc::default(), stop: Arc::default() };
-        let (sent, answered) = (Arc::clone(&caller.sent), Arc::clone(&caller.answered));
-        let stop = Arc::clone(&caller.stop);
-        std::thread::spawn(move || {
-            while !stop.load(Ordering::Relaxed) {
-                sent.fetch_add(u64::from(socket.send(b"?").is_ok()), Ordering::Relaxed);
-                answered.fetch_add(u64::from(socket.recv(&mut [0]).is_ok()), Ordering::Relaxed);
-            }
-        });
-        Ok(caller)
-    }
-
-    fn wait(&self, what: &str, count: &AtomicU64, more: u64) -> Result {
-        let before = count.load(Ordering::Relaxed);
-        wait_until(what, PATIENCE, || Ok(count.load(Ordering::Relaxed) >= before + more)).map(drop)
-    }
-}
-
-impl Drop for Caller {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-    }
-}
-
-/// Answers datagrams until its pod goes; how many came.
-fn answer(pod: &LabPod) -> Result<Arc<AtomicU64>> {
-    let netns = Netns::named(&pod.plan.netns);
-    let socket = netns.run(|| UdpSocket::bind((pod.address, PORT)))??;
-    socket.set_read_timeout(Some(Duration::from_millis(100)))?;
-    let count = Arc::new(AtomicU64::new(0));
-    let came = Arc::downgrade(&count);
-    std::thread::spawn(move || {
-        while let Some(came) = came.upgrade() {
-            if let Ok((_, from)) = socket.recv_from(&mut [0]) {
-                came.fetch_add(1, Ordering::Relaxed);
-                let _ = socket.send_to(b"!", from);
-            }
-        }
-    });
-    Ok(count)
-}
-
-/// Flows that never pause meet another pod behind the same address: they must reach it, not
-/// the port of the one before; and not even that if a policy says so.
+/// With and without masquerading, and with checksums that are computed and verified in full.
 #[test]
-fn an_address_that_changes_hands_takes_no_flow_along() -> Result {
-    let small = |b: Builder| b.range("10.32.1.0/27").env("LEASE_COOLDOWN", "20ms");
-    let lab = PolicyLab::start(|builder| small(builder).env("FAST_PATH", "auto"))?;
-    lab.api.put(&objects::namespace("shop", &[]))?;
-    let closed = json!({"podSelector": {"matchLabels": {"app": "closed"}}, "ingress": []});
-    lab.api.put(&objects::network_policy("shop", "closed", closed))?;
-    lab.converge()?;
-    let clients = [join(&lab, "near", 1, "client")?, join(&lab, "far", 2, "client")?];
-    let mut server = join(&lab, "server", 1, "open")?;
-    let at = SocketAddr::new(server.address, PORT);
-    rules(lab.cluster.node(1), at.ip())?;
-    let start = |client| Caller::start(client, at);
-    let callers = clients.iter().map(start).collect::<Result<Vec<_>>>()?;
-    for app in ["open", "open", "closed", "open", "closed"] {
-        let came = answer(&server)?;
-        for caller in &callers {
-            caller.wait("answers", &caller.answered, 50)?;
+fn services_of_both_families_take_it() -> Result {
+    let cluster = Cluster::builder().nodes(2).range("10.32.0.0/12,fd00:10::/48").start()?;
+    let pods = cluster.add_pods_on(&[1, 1, 2])?;
+    cluster.assert_reachable(&pods)?;
+    let (node, client) = (cluster.node(1), &pods[0]);
+    count_forwarded(node)?;
+    wait_programs(node)?;
+    let mut port = PORT;
+    for offloaded in [true, false] {
+        for server in &pods {
+            for address in server.result.addresses().iter().map(ipnet::IpNet::addr) {
+                port += 1;
+                let (family, service) =
+                    if address.is_ipv6() { ("ip6", "fd00:96::a") } else { ("ip", SERVICE) };
+                let (at, via) = (
+                    SocketAddr::new(address, port),
+                    SocketAddr::new(service.parse()?, port + 1000),
+                );
+                // A pod that reaches itself needs it.
+                let hidden = if !offloaded || server.address() == client.address() {
+                    "masquerade"
+                } else {
+                    "accept"
+                };
+                node.exec(&["nft", &format!(
+                    "table {family} nat {{
+                        chain in {{ type nat hook prerouting priority dstnat; tcp dport {} dnat to {at}; }}
+                        chain out {{ type nat hook postrouting priority srcnat; tcp dport {port} {hidden}; }}
+                    }}", via.port()
+                )])?;
+                let stream = Steady::start_via(&client.netns(), &server.netns(), at, via)?;
+                wait_until(
+                    &format!("packets by {via} to {at} to skip the stack"),
+                    PATIENCE,
+                    || {
+                        let (echoed, packets) = (stream.echoed(), forwarded(node, address)?);
+                        wait_until("more", PATIENCE, || Ok(stream.echoed() > echoed + 100))?;
+                        Ok(forwarded(node, address)? < packets + 20)
+                    },
+                )?;
+                stream.stop()?;
+                bulk_in(&client.netns(), &server.netns(), at, Some(via), 4 << 20)?;
+            }
         }
-        wait_until("flows to skip the forward hook", PATIENCE, || {
-            let packets = seen(lab.cluster.node(1))?;
-            for caller in &callers {
-                caller.wait("answers", &caller.answered, 100)?;
-            }
-            Ok(seen(lab.cluster.node(1))? < packets + 40)
-        })?;
-        drop(came);
-        server = successor(&lab, &server, app)?;
-        if app == "closed" {
-            let came = answer(&server)?;
-            for caller in &callers {
-                caller.wait("datagrams", &caller.sent, 500)?;
-            }
-            let came = came.load(Ordering::Relaxed);
-            ensure!(came == 0, "{came} datagrams reached a pod that nobody may reach");
-            server = successor(&lab, &server, "open")?;
+        for pod in &pods {
+            let counters =
+                pod.netns().run(|| std::fs::read_to_string("/proc/thread-self/net/snmp"))??;
+            let tcp = counters.lines().rfind(|line| line.starts_with("Tcp:"));
+            ensure!(tcp.is_some_and(|line| line.ends_with(" 0")), "wrong checksums: {counters}");
+            pod.netns().exec(&["ethtool", "-K", "eth0", "tx", "off", "rx", "off"])?;
         }
     }
     Ok(())
 }
 
-/// A pod that is in no matrix.
-fn join(lab: &PolicyLab, name: &str, node: usize, app: &str) -> Result<LabPod> {
-    let uid = lab.bind("shop", name, node, &[("app", app)])?;
-    let pod = lab.attach("shop", name, node, &uid)?;
-    lab.running("shop", name, &pod)?;
-    Ok(pod)
-}
-
-/// Removes a server, and adds others until one has its address: not before the connections
-/// of the old one have ended, for which an address usually rests much longer.
-fn successor(lab: &PolicyLab, old: &LabPod, app: &str) -> Result<LabPod> {
-    lab.remove("shop", "server", old)?;
-    wait_until("the connections of a pod to end with it", PATIENCE, || {
-        let table = lab.cluster.node(old.node).exec(&["cat", "/proc/net/nf_conntrack"])?;
-        let to = format!("dst={} ", old.address);
-        // Whoever went on sending until the pod's route was gone may have begun another, which
-        // nobody answers: to the rules, all its packets are new.
-        Ok(!table.lines().any(|line| line.contains(&to) && !line.contains("[UNREPLIED]")))
-    })?;
-    let mut others = Vec::new();
-    let found = loop {
-        ensure!(others.len() < 32, "{} is not given out again", old.address);
-        let pod = join(lab, "server", old.node, app)?;
-        if pod.address == old.address {
-            break pod;
-        }
-        others.push(pod);
-    };
-    others.iter().try_for_each(|pod| lab.detach("shop", "server", pod))?;
-    Ok(found)
-}
-
-/// As in a container that has `NET_ADMIN` and nothing more.
-#[test]
-fn without_the_right_all_goes_the_ordinary_way() -> Result {
-    let mut cluster = Cluster::builder().nodes(2).env("FAST_PATH", "auto").stopped().start()?;
+/// Starts the only agent, without these capabilities.
+fn start_without(cluster: &mut Cluster, capabilities: &str) -> Result {
     let script = format!(
-        "#!/bin/sh\nexec setpriv --bounding-set -bpf,-sys_admin {} \"$@\"\n",
+        "#!/bin/sh\nexec setpriv --bounding-set {capabilities} {} \"$@\"\n",
         binaries::agent()?.display()
     );
     let agent = cluster.programs().join("agent-without-bpf");
     std::fs::write(&agent, script)?;
     std::fs::set_permissions(&agent, Permissions::from_mode(0o755))?;
-    for number in [1, 2] {
-        cluster.node_mut(number).spec_mut().exe.clone_from(&agent);
-        cluster.node_mut(number).start()?;
+    cluster.node_mut(1).spec_mut().exe.clone_from(&agent);
+    cluster.node_mut(1).start()?;
+    cluster.wait_ready().map(drop)
+}
+
+/// As in a container that has `NET_ADMIN` and nothing more.
+#[test]
+fn for_an_agent_without_the_right_the_plugin_loads_the_programs() -> Result {
+    const WAITS: &str = "off until the runtime next calls the plugin";
+    let mut cluster =
+        Cluster::builder().nodes(1).range("10.32.0.0/12,fd00:10::/48").stopped().start()?;
+    start_without(&mut cluster, "-bpf,-sys_admin,-perfmon")?;
+    let pods = cluster.add_pods(2)?;
+    rules(cluster.node(1), pods[0].address())?;
+    let streams = [Steady::start(&pods[0], &pods[1])?];
+    for restart in [false, true] {
+        if restart {
+            cluster.node_mut(1).restart()?;
+            wait_status(cluster.node(1), WAITS)?;
+            let packets = forwarded_of_200(cluster.node(1), &streams)?;
+            ensure!(packets >= 390, "nobody could void what the old programs know: {packets}");
+        }
+        let node = cluster.node(1);
+        // As containerd 2 does every five seconds.
+        wait_until("the plugin to load them", PATIENCE, || {
+            let (shim, netns) = (node.shim(), None);
+            let conf = shim.conf("1.1.0");
+            shim.call(&Call {
+                verb: "STATUS",
+                container_id: "",
+                ifname: "",
+                netns,
+                args: "",
+                conf,
+            })?;
+            is_on(node)
+        })?;
+        wait_fast(node, &streams, "the plugin has loaded them")?;
+        let status = node.status()?;
+        ensure!(status.conditions.is_empty() && status.dataplane.repairs == 0, "{status:?}");
+        ensure!(!node.spec().run_dir().join("bpf.request").exists(), "it is asked for again");
     }
-    cluster.wait_ready()?;
-    let pods = cluster.add_pods(1)?;
-    cluster.assert_reachable(&pods)?;
-    let status = cluster.node(1).status()?;
-    ensure!(status.dataplane.fast_path == "off: the agent has no CAP_BPF", "{status:?}");
-    ensure!(status.conditions.is_empty(), "no fault: {:?}", status.conditions);
     Ok(())
+}
+
+/// The package's unit gives it that; the kernel is stricter with programs of who is not all-powerful.
+#[test]
+fn cap_bpf_is_enough_to_load_them() -> Result {
+    let mut cluster =
+        Cluster::builder().nodes(1).range("10.32.0.0/12,fd00:10::/48").stopped().start()?;
+    start_without(&mut cluster, "-sys_admin,-perfmon")?;
+    wait_status(cluster.node(1), "on")?;
+    let filters = || cluster.node(1).exec(&["tc", "filter", "show", "dev", "weft-vx", "egress"]);
+    wait_until("those for IPv6", PATIENCE, || Ok(filters()?.contains("ipv6"))).map(drop)
 }
