@@ -6,6 +6,7 @@
 
 pub mod api;
 pub mod attachment;
+pub mod checksum;
 pub mod cni;
 pub mod family;
 pub mod frame;

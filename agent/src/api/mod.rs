@@ -28,6 +28,7 @@ pub use server::{ApiOptions, serve, serve_readers};
 pub use socket::{SocketError, socket};
 pub use stats::{ApiStats, BUCKETS, Histogram, StatsSnapshot};
 pub use token::Token;
+pub(crate) use token::is_secret;
 pub(crate) use v1::CONSENT;
 
 /// Bounds of what one client can take.

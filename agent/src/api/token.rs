@@ -81,15 +81,19 @@ impl Token {
         &self.0
     }
 
-    /// Compares in a time that does not depend on where the first difference is.
+    /// True if this is the token.
     pub fn matches(&self, given: &[u8]) -> bool {
-        let mine = self.0.as_bytes();
-        let mut difference = u8::from(mine.len() != given.len());
-        for (index, byte) in mine.iter().enumerate() {
-            difference |= byte ^ given.get(index).copied().unwrap_or(0);
-        }
-        std::hint::black_box(difference) == 0
+        is_secret(self.0.as_bytes(), given)
     }
+}
+
+/// Compares in a time that does not depend on where the first difference is.
+pub(crate) fn is_secret(secret: &[u8], given: &[u8]) -> bool {
+    let mut difference = u8::from(secret.len() != given.len());
+    for (index, byte) in secret.iter().enumerate() {
+        difference |= byte ^ given.get(index).copied().unwrap_or(0);
+    }
+    std::hint::black_box(difference) == 0
 }
 
 fn effective_uid() -> u32 {

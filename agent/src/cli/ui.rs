@@ -71,10 +71,9 @@ pub(super) fn ui(client: &Client, args: &UiArgs) -> anyhow::Result<ExitCode> {
 /// What to ask the agent, if `uri` has the key and is one of the page's.
 fn target(key: &str, uri: &Uri) -> Option<String> {
     let (given, path) = uri.path().strip_prefix('/')?.split_at_checked(key.len())?;
-    // In constant time.
-    let differs = given.bytes().zip(key.bytes()).fold(0, |sum, (a, b)| sum | (a ^ b));
+    let has_key = api::is_secret(key.as_bytes(), given.as_bytes());
     let query = uri.query().unwrap_or_default();
-    (differs == 0 && api::ui::PATHS.contains(&path)).then(|| format!("{path}?{query}"))
+    (has_key && api::ui::PATHS.contains(&path)).then(|| format!("{path}?{query}"))
 }
 
 async fn forward(State(proxy): State<Arc<Proxy>>, uri: Uri) -> Response {

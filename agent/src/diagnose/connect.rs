@@ -11,6 +11,8 @@ use nix::sys::socket::{MsgFlags, recv, setsockopt, sockopt};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpSocket;
 
+use crate::nodes::overlay::pair;
+
 /// The kernel repeats a SYN after a second: time for two.
 pub(super) const PATIENCE: Duration = Duration::from_millis(1400);
 
@@ -70,7 +72,7 @@ pub(super) fn forbidden(to: SocketAddr) -> Option<String> {
 /// The one of the node's `own` addresses in the pod network that has the family of `to`. From
 /// there, packets are routed and translated as those of pods.
 pub(super) fn source(own: &[IpAddr], to: IpAddr) -> Option<IpAddr> {
-    own.iter().copied().find(|own| own.is_ipv4() == to.is_ipv4())
+    pair(own, &[to]).map(|(own, _)| own)
 }
 
 /// Tries to connect.

@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 use weft_cluster::leases::BackendError;
 use weft_host::collections::CollectTree;
 use weft_host::text::first_of;
-use weft_mesh::net::{CallError, PeerNet, Service};
+use weft_mesh::net::{CallError, Service};
 use weft_proto::frame::{Frame, Message};
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{DiagnoseAsk, DiagnoseReply, Failure};
@@ -95,13 +95,8 @@ pub(crate) async fn relay(app: &App, order: Order) -> Result<Vec<Reply>, Backend
     let patience = Duration::from_millis(patience_ms).min(LONGEST);
     let (here, heard) = tokio::join!(here, ask(&app.mesh, nodes, &question, patience));
 
-    let view = app.mesh.view();
-    let overlay = |id: &NodeId| match view.members.get(id) {
-        Some(member) if !member.record.overlay.is_empty() => member.record.overlay.clone(),
-        _ => app.last_overlay(*id),
-    };
     let replies = heard.into_iter().map(|heard| Reply {
-        overlay: ids.get(&heard.name).map(overlay).unwrap_or_default(),
+        overlay: ids.get(&heard.name).map(|id| app.overlay_of(*id)).unwrap_or_default(),
         answer: heard.answer.map_or(Err(Unanswered::Silent), read),
         node: heard.name,
     });

@@ -129,15 +129,23 @@ impl Book {
     }
 }
 
+/// One of this node's addresses and one of a peer's, of the same family: the peer's first that has one.
+pub(crate) fn pair(own: &[IpAddr], theirs: &[IpAddr]) -> Option<(IpAddr, IpAddr)> {
+    let like = |theirs: &IpAddr| own.iter().find(|own| own.is_ipv4() == theirs.is_ipv4());
+    theirs.iter().find_map(|theirs| Some((*like(theirs)?, *theirs)))
+}
+
 impl App {
-    /// Overlay addresses that a node had when it was last heard of, in whichever life of this
-    /// agent.
-    pub(crate) fn last_overlay(&self, node: NodeId) -> Vec<IpAddr> {
-        lock(&self.overlay.book)
-            .nodes
-            .get(&node)
-            .map(|known| known.overlay.clone())
-            .unwrap_or_default()
+    /// Overlay addresses of a node: those that it tells, or else those that it had when it was last
+    /// heard of, in whichever life of this agent.
+    pub(crate) fn overlay_of(&self, node: NodeId) -> Vec<IpAddr> {
+        match self.mesh.view().members.get(&node) {
+            Some(member) if !member.record.overlay.is_empty() => member.record.overlay.clone(),
+            _ => {
+                let book = lock(&self.overlay.book);
+                book.nodes.get(&node).map(|known| known.overlay.clone()).unwrap_or_default()
+            }
+        }
     }
 
     /// This member has not answered for longer than a start of its agent takes.

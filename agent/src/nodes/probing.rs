@@ -17,6 +17,7 @@ use weft_proto::names::PROBE_PORT;
 
 use crate::daemon::App;
 use crate::daemon::status::NAMED;
+use crate::nodes::overlay::pair;
 use crate::nodes::probe::{
     Echo, Fault, Packet, Peer, ProbeSocket, Prober, SMALLEST, Verdict, udp_payload,
 };
@@ -64,19 +65,12 @@ fn peers(view: &MeshView, me: NodeId, own: &[IpAddr], mtu: u32) -> BTreeMap<Node
         .iter()
         .filter(|(node, m)| **node != me && m.liveness != Liveness::Dead)
         .filter_map(|(node, m)| {
-            let address = overlay(&m.record.overlay, own)?;
-            let theirs = if m.record.mtu == 0 { mtu } else { m.record.mtu };
+            let (_, address) = pair(own, &m.record.overlay)?;
             let sure = m.liveness == Liveness::Alive;
             let life = m.record.incarnation;
-            Some((*node, Peer { address, mtu: mtu.min(theirs), life, sure }))
+            Some((*node, Peer { address, mtu: m.record.common_mtu(mtu), life, sure }))
         })
         .collect_tree()
-}
-
-/// The one of a node's addresses whose echo can be asked from one of our own.
-fn overlay(theirs: &[IpAddr], own: &[IpAddr]) -> Option<IpAddr> {
-    let spoken = |ip: &&IpAddr| own.iter().any(|own| own.is_ipv4() == ip.is_ipv4());
-    theirs.iter().find(spoken).copied()
 }
 
 async fn receive(
@@ -313,16 +307,11 @@ impl App {
     /// Whether a node answers through the tunnel, whatever the mesh thinks of it; `None` if nobody
     /// knows where to ask it.
     pub(crate) async fn tunnel_answers(&self, node: NodeId) -> Option<bool> {
-        let told = self.mesh.view().members.get(&node).map(|m| m.record.overlay.clone());
-        let heard = told.is_some();
-        let mut theirs = told.unwrap_or_default();
-        if theirs.is_empty() {
-            theirs = self.last_overlay(node);
-        }
-        if theirs.is_empty() && !heard {
+        let theirs = self.overlay_of(node);
+        if theirs.is_empty() && !self.mesh.view().members.contains_key(&node) {
             return None;
         }
-        let Some(address) = overlay(&theirs, &self.own_addresses()) else { return Some(false) };
+        let Some((_, address)) = pair(&self.own_addresses(), &theirs) else { return Some(false) };
         let (answered, answer) = oneshot::channel();
         let doubted = Doubted { address, answered };
         {

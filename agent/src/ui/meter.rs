@@ -12,6 +12,7 @@ use weft_mesh::net::{Liveness, PeerNet};
 use super::demand::Demand;
 use super::rounds::SMALL;
 use crate::daemon::App;
+use crate::nodes::overlay::pair;
 
 /// A peer answers eight probes a second, and the agent's own may take six of them.
 const PERIOD: Duration = Duration::from_millis(500);
@@ -140,11 +141,10 @@ impl Meter {
 /// All peers of a small cluster; else those that follow this node by their ids.
 fn peers(app: &App) -> Vec<IpAddr> {
     let (view, own) = (app.mesh.view(), app.own_addresses());
-    let spoken = |theirs: &&IpAddr| own.iter().any(|own| own.is_ipv4() == theirs.is_ipv4());
     let members = view.members.range(app.me..).chain(view.members.range(..app.me));
     members
         .filter(|(node, member)| **node != app.me && member.liveness != Liveness::Dead)
-        .filter_map(|(_, member)| member.record.overlay.iter().find(spoken).copied())
+        .filter_map(|(_, member)| Some(pair(&own, &member.record.overlay)?.1))
         .take(SMALL)
         .collect()
 }

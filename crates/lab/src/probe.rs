@@ -12,6 +12,7 @@ use nix::libc;
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockProtocol, SockType, setsockopt, socket, sockopt,
 };
+use weft_proto::checksum::checksum;
 
 use super::netns::Netns;
 
@@ -84,7 +85,7 @@ impl Echo {
         packet[6..8].copy_from_slice(&sequence.to_be_bytes());
         // The kernel does it for ICMPv6, over the pseudo header.
         if self.target.is_ipv4() {
-            let sum = checksum(&packet);
+            let sum = checksum(&[&packet]);
             packet[2..4].copy_from_slice(&sum.to_be_bytes());
         }
         self.socket.send_to(&packet, SocketAddr::new(self.target, 0)).map(|_| ())
@@ -163,18 +164,6 @@ impl Echo {
     }
 }
 
-/// RFC 1071.
-fn checksum(bytes: &[u8]) -> u16 {
-    let mut sum: u32 = 0;
-    for pair in bytes.chunks(2) {
-        sum += u32::from(pair[0]) << 8 | pair.get(1).map_or(0, |low| u32::from(*low));
-    }
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    !(sum as u16)
-}
-
 /// The fastest of a few echoes once the first got through; `None` if none did
 /// before `deadline`.
 pub fn round_trip(
@@ -202,17 +191,4 @@ pub fn round_trip(
         }
     }
     Ok(best)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn checksum_verifies_to_zero() {
-        let mut packet = vec![8, 0, 0, 0, 1, 2, 3, 4, 9];
-        let sum = checksum(&packet).to_be_bytes();
-        packet[2..4].copy_from_slice(&sum);
-        assert_eq!(checksum(&packet), 0);
-    }
 }

@@ -17,7 +17,7 @@ use crate::verdict::Flow;
 use weft_host::linux;
 use weft_host::rate_limit::LogSampler;
 use weft_netlink::bypass::Bypass;
-use weft_netlink::codec::{Writer, attr};
+use weft_netlink::codec::{Writer, attr, be16};
 use weft_netlink::conntrack::{self, GET, Name, name, own_addresses, source};
 use weft_netlink::nft::batch::header;
 use weft_netlink::nft::expr::octets;
@@ -298,7 +298,7 @@ pub fn parse(body: &[u8]) -> Option<Entry> {
         132 => Some(Protocol::Sctp),
         _ => None,
     };
-    let port = attr(proto, 2).and_then(|b| Some(u16::from_be_bytes(b.get(..2)?.try_into().ok()?)));
+    let port = attr(proto, 2).and_then(be16);
     Some(Entry { from, to, flow: Flow { protocol, port: port.unwrap_or(0) }, to_node: false, name })
 }
 

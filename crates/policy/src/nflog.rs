@@ -14,7 +14,7 @@ use super::nft::LOG_GROUP;
 use super::nft::layout::{PREFIX, STRAY};
 use crate::state::Direction;
 use weft_host::rate_limit::TokenBucket;
-use weft_netlink::codec::{F_ACK, Writer, attr, ip, messages, text};
+use weft_netlink::codec::{F_ACK, Writer, attr, be16, ip, messages, text};
 use weft_netlink::nft::batch::header;
 use weft_netlink::socket::{Refused, Requests};
 
@@ -83,7 +83,7 @@ pub fn packet(cause: Cause, bytes: &[u8]) -> Option<Drop> {
         }
         _ => return None,
     };
-    let port = |at: usize| Some(u16::from_be_bytes(rest.get(at..at + 2)?.try_into().ok()?));
+    let port = |at: usize| be16(rest.get(at..)?);
     let ports = matches!(protocol, 6 | 17 | 132).then(|| Some((port(0)?, port(2)?))).flatten();
     Some(Drop { cause, from, to, protocol, ports })
 }

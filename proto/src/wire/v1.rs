@@ -161,6 +161,11 @@ impl NodeRecord {
         self.underlay.len() > 1 && self.underlay.contains(&virtual_address(&self.node.0))
     }
 
+    /// The largest packet that both it and a node with the MTU `own` send. 0 is "not told yet".
+    pub fn common_mtu(&self, own: u32) -> u32 {
+        if self.mtu == 0 { own } else { self.mtu.min(own) }
+    }
+
     /// The addresses of its machine.
     pub fn real_addresses(&self) -> impl Iterator<Item = IpAddr> + '_ {
         let stand_in = virtual_address(&self.node.0);

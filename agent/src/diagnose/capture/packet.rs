@@ -1,14 +1,16 @@
 //! Lengths in an IP packet, which may be cut short or made up by a pod.
 
-fn be16(packet: &[u8], at: usize) -> Option<u32> {
-    Some(u16::from_be_bytes(*packet.get(at..)?.first_chunk()?).into())
+use weft_netlink::codec::be16;
+
+fn field(packet: &[u8], at: usize) -> Option<u32> {
+    be16(packet.get(at..)?).map(u32::from)
 }
 
 /// How long it was. One that is yet to be cut into segments may say 0.
 pub(super) fn length(packet: &[u8]) -> u32 {
     let said = match packet.first().map(|first| first >> 4) {
-        Some(4) => be16(packet, 2),
-        _ => be16(packet, 4).map(|payload| payload + 40),
+        Some(4) => field(packet, 2),
+        _ => field(packet, 4).map(|payload| payload + 40),
     };
     said.unwrap_or(0).max(u32::try_from(packet.len()).unwrap_or(u32::MAX))
 }
@@ -19,7 +21,7 @@ pub(super) fn headers(packet: &[u8]) -> &[u8] {
         let first = *packet.first()?;
         let (ip, protocol) = match first >> 4 {
             // A later fragment has no second header.
-            4 if be16(packet, 6)? & 0x1fff != 0 => (usize::from(first & 15) * 4, 0),
+            4 if field(packet, 6)? & 0x1fff != 0 => (usize::from(first & 15) * 4, 0),
             4 => (usize::from(first & 15) * 4, *packet.get(9)?),
             6 => (40, *packet.get(6)?),
             _ => return None,

@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use nix::libc;
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::UdpSocket;
 use tokio::sync::Notify;
@@ -16,7 +15,7 @@ use weft_host::{lock, machine};
 
 use super::{Arrivals, Count, NODES, Path};
 use crate::diagnose::connect::micros;
-use crate::nodes::probe::{prepare, udp_payload};
+use crate::nodes::probe::{Fragments, prepare, udp_payload};
 
 /// Tests at one time.
 const RUNS: usize = 4;
@@ -118,8 +117,7 @@ pub(crate) struct Run {
 
 fn open(address: IpAddr) -> io::Result<(SocketAddr, UdpSocket)> {
     let socket = std::net::UdpSocket::bind((address, 0))?;
-    let whole = if address.is_ipv4() { libc::IP_PMTUDISC_PROBE } else { libc::IPV6_PMTUDISC_PROBE };
-    prepare(&socket, whole)?;
+    prepare(&socket, Fragments::Never)?;
     // Without the right to it, the usual size does for all but large tests.
     let _ = setsockopt(&socket, sockopt::SndBufForce, &BUFFER);
     let _ = setsockopt(&socket, sockopt::RcvBufForce, &BUFFER);

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
-use weft_netlink::codec::{attr, be32, be64, ip, text};
+use weft_netlink::codec::{attr, be16, be32, be64, ip, text};
 use weft_netlink::nft::expr::Rule;
 use weft_netlink::socket::Refused;
 use weft_proto::Family;
@@ -57,7 +57,7 @@ fn decode(payload: &[u8], device: impl Fn(Option<&[u8]>) -> Option<String>) -> O
         let (from, to) = header.get(at..at + 2 * length)?.split_at(length);
         ip(from).zip(ip(to))
     };
-    let port = |header: &[u8]| Some(u16::from_be_bytes(*header.get(2..)?.first_chunk()?));
+    let port = |header: &[u8]| be16(header.get(2..)?);
     Some(Event {
         // The kernel writes it in its own byte order; it is only compared.
         id: be32(attr(body, 6)?)?,

@@ -15,6 +15,7 @@ use super::paths::{Members, Paths};
 use super::trial::Via;
 use super::wire::Envelope;
 use crate::daemon::App;
+use crate::nodes::overlay::pair;
 use weft_host::lock;
 use weft_mesh::net::PeerNet;
 
@@ -49,9 +50,7 @@ impl Directory {
 
     /// The headers of what goes to a peer on a path, and the address of the first hop.
     pub(super) fn envelope(&self, to: NodeId, via: Via) -> Option<(Envelope, IpAddr)> {
-        let own = |theirs: &IpAddr| self.own.iter().find(|own| own.is_ipv4() == theirs.is_ipv4());
-        let mut theirs = self.record(to)?.overlay.iter();
-        let addresses = theirs.find_map(|theirs| Some((*own(theirs)?, *theirs)))?;
+        let addresses = pair(&self.own, &self.record(to)?.overlay)?;
         let next = via.unwrap_or(to);
         let envelope = Envelope { from: self.me, next, relayed: via.is_some(), addresses };
         Some((envelope, self.peers.get(&next)?.underlay))
@@ -59,8 +58,7 @@ impl Directory {
 
     /// The largest packet that both nodes send.
     pub(super) fn mtu(&self, node: NodeId) -> u32 {
-        let theirs = self.record(node).map(|record| record.mtu).filter(|mtu| *mtu > 0);
-        theirs.map_or(self.mtu, |theirs| theirs.min(self.mtu))
+        self.record(node).map_or(self.mtu, |record| record.common_mtu(self.mtu))
     }
 
     /// The address is that node's own in the overlay.

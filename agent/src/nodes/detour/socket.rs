@@ -3,10 +3,9 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-use nix::libc;
 use nix::sys::socket::{setsockopt, sockopt};
 
-use crate::nodes::probe::prepare;
+use crate::nodes::probe::{Fragments, prepare};
 
 /// A socket for each family, opened when it is needed. Routes and rules treat what it sends like the
 /// kernel's own packets, so it is encrypted where these are.
@@ -28,11 +27,7 @@ fn open(like: IpAddr) -> io::Result<UdpSocket> {
     let any: IpAddr =
         if like.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0))?;
-    // Routers may fragment the kernel's packets, too.
-    prepare(
-        &socket,
-        if like.is_ipv4() { libc::IP_PMTUDISC_DONT } else { libc::IPV6_PMTUDISC_WANT },
-    )?;
+    prepare(&socket, Fragments::Allowed)?;
     // Nobody reads it.
     setsockopt(&socket, sockopt::RcvBuf, &0)?;
     Ok(socket)

@@ -5,6 +5,7 @@
 
 use std::net::IpAddr;
 
+use weft_proto::checksum::checksum;
 use weft_proto::id::NodeId;
 use weft_proto::names::{PROBE_PORT, RELAY_VNI, VNI, vxlan_mac};
 
@@ -132,16 +133,6 @@ impl Envelope {
     }
 }
 
-/// RFC 1071. Only the last part may have an odd length.
-fn checksum(parts: &[&[u8]]) -> u16 {
-    let word = |pair: &[u8]| u64::from(u16::from_be_bytes([pair[0], *pair.get(1).unwrap_or(&0)]));
-    let mut sum: u64 = parts.iter().flat_map(|part| part.chunks(2)).map(word).sum();
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    !(sum as u16)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -173,12 +164,6 @@ mod tests {
             bytes,
             [&b"WP\x01\x03\x03"[..], &[1; 16], &[2; 16], &7_u64.to_be_bytes()].concat()
         );
-    }
-
-    #[test]
-    fn the_checksum_is_that_of_the_standard() {
-        assert_eq!(checksum(&[&[0, 1, 0xf2, 3], &[0xf4, 0xf5, 0xf6, 0xf7]]), !0xddf2);
-        assert_eq!(checksum(&[&[1, 2, 3]]), !0x0402);
     }
 
     #[test]

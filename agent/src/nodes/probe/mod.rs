@@ -19,5 +19,5 @@ mod wire;
 pub use self::core::{Counters, Fault, Peer, ProbeRequest, Prober, Verdict};
 pub use echo::Echo;
 pub use socket::ProbeSocket;
-pub(crate) use socket::prepare;
+pub(crate) use socket::{Fragments, prepare};
 pub use wire::{Packet, SMALLEST, udp_payload};

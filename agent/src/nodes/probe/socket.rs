@@ -11,14 +11,35 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use weft_proto::names::{PROBE_PORT, PROBE_PRIORITY};
 
-/// Makes a socket fit for probes. `discovery` is a value of `IP_MTU_DISCOVER`, or of that for IPv6.
-pub(crate) fn prepare(socket: &UdpSocket, discovery: libc::c_int) -> io::Result<()> {
+/// Whether packets may be cut into fragments on their way.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fragments {
+    /// "Don't fragment" on every packet, and no smaller size learned from ICMP either: what a probe
+    /// is to find out must not be remembered away.
+    Never,
+    /// As the kernel's own packets of the tunnel.
+    Allowed,
+}
+
+/// Makes a socket fit for probes.
+pub(crate) fn prepare(socket: &UdpSocket, fragments: Fragments) -> io::Result<()> {
     socket.set_nonblocking(true)?;
     setsockopt(socket, sockopt::Priority, &PROBE_PRIORITY.cast_signed())?;
-    let (level, option) = match socket.local_addr()? {
-        SocketAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER),
-        SocketAddr::V6(_) => (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER),
+    let (level, option, never, allowed) = match socket.local_addr()? {
+        SocketAddr::V4(_) => (
+            libc::IPPROTO_IP,
+            libc::IP_MTU_DISCOVER,
+            libc::IP_PMTUDISC_PROBE,
+            libc::IP_PMTUDISC_DONT,
+        ),
+        SocketAddr::V6(_) => (
+            libc::IPPROTO_IPV6,
+            libc::IPV6_MTU_DISCOVER,
+            libc::IPV6_PMTUDISC_PROBE,
+            libc::IPV6_PMTUDISC_WANT,
+        ),
     };
+    let discovery: libc::c_int = if fragments == Fragments::Never { never } else { allowed };
     // SAFETY: the descriptor is open while `socket` lives; the kernel reads
     // `size_of::<c_int>()` bytes at the pointer, which is what is there.
     let result = unsafe {
@@ -46,12 +67,7 @@ impl ProbeSocket {
     /// Binds to an address of this node; fails until the bridge carries it.
     pub fn bind(address: IpAddr) -> io::Result<Self> {
         let socket = UdpSocket::bind((address, PROBE_PORT))?;
-        // "Don't fragment" on every packet, and no smaller size learned from
-        // ICMP either: what the probe is to find out must not be remembered away.
-        prepare(
-            &socket,
-            if address.is_ipv4() { libc::IP_PMTUDISC_PROBE } else { libc::IPV6_PMTUDISC_PROBE },
-        )?;
+        prepare(&socket, Fragments::Never)?;
         // SAFETY: the socket owns its descriptor, and neither changes nor closes
         // it before it is dropped.
         let socket = unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE)? };

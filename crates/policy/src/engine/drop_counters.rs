@@ -17,7 +17,7 @@ use crate::nft::layout::{REFUSED_PORTS, refused_name};
 use crate::state::{Direction, Protocol};
 use crate::world::World;
 use weft_host::text::first_of;
-use weft_netlink::codec::ip;
+use weft_netlink::codec::{be16, ip};
 use weft_netlink::socket::{Refused, Requests};
 
 /// What the kernel counted, kept over the end of its counters.
@@ -64,7 +64,7 @@ impl DropCounters {
         let ports: BTreeMap<(u8, u16), u64> = kernel::counts(nft, REFUSED_PORTS)?
             .into_iter()
             .filter_map(|(key, count)| {
-                let port = u16::from_be_bytes(key.get(4..6)?.try_into().ok()?);
+                let port = be16(key.get(4..)?)?;
                 Some(((*key.first()?, port), count))
             })
             .collect_tree();
