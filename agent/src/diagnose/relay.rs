@@ -19,15 +19,12 @@ use weft_proto::wire::v1::{DiagnoseAsk, DiagnoseReply, Failure};
 
 use super::Asker;
 use crate::daemon::App;
-use crate::nodes::ask::{NoAnswer, ask, others, read_json};
+use crate::nodes::ask::{NoAnswer, ask, others, read_json, require_key};
 
 /// Longest time that one node gets for a step.
 const LONGEST: Duration = Duration::from_secs(35);
 /// Steps of other nodes that are done at one time.
 const AT_ONCE: usize = 8;
-/// Without a key, whoever reaches the mesh's port is a member.
-const NO_KEY: &str = "it has no cluster key, and so does this for no other node: set PASSWORD on all \
-                      nodes, or run the command there";
 
 /// Body of `POST /v1/diagnose`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -136,9 +133,7 @@ impl Steps {
     async fn answer(&self, from: NodeId, asked: Frame) -> Result<Option<Frame>, Failure> {
         let failure = |code, why: &str| Failure { code, message: why.to_owned() };
         let app = self.app.upgrade().ok_or_else(|| failure(Failure::INTERNAL, "it is ending"))?;
-        if app.mesh.key().is_none() {
-            return Err(failure(Failure::BAD_REQUEST, NO_KEY));
-        }
+        require_key(&app.mesh)?;
         let _room = self.room.try_acquire().map_err(|_| {
             failure(Failure::BUSY, "it is busy with other diagnostic commands: try again")
         })?;

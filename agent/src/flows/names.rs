@@ -85,6 +85,10 @@ pub(super) async fn complete(app: &App, flows: &mut Flows) {
         let new = owner.filter(|owner| owners.len() < MOST_NODES && !owners.contains(owner));
         owners.extend(new);
     }
+    if app.mesh.key().is_none() && owners.iter().any(|owner| *owner != app.me) {
+        owners.clear();
+        flows.notes.push("pods of other nodes have no names without a cluster key".to_owned());
+    }
     for pods in join_all(owners.into_iter().map(|owner| pods_of(app, owner))).await {
         fill(flows, &pods);
     }

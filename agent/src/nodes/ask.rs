@@ -112,6 +112,17 @@ pub(crate) async fn ask<M: Message>(
     heard
 }
 
+/// Refuses what is for members only where anybody can be one: without a key, whoever reaches the
+/// mesh's port is.
+pub(crate) fn require_key(mesh: &MeshHandle) -> Result<(), Failure> {
+    const NO_KEY: &str = "it has no cluster key, and so does this for no other node: set PASSWORD on \
+                          all nodes, or run the command there";
+    match mesh.key() {
+        Some(_) => Ok(()),
+        None => Err(Failure { code: Failure::BAD_REQUEST, message: NO_KEY.to_owned() }),
+    }
+}
+
 /// Why an answer is of no use.
 pub(crate) enum NoAnswer {
     /// The agent is of a version that does not know the question.

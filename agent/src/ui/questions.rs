@@ -18,7 +18,7 @@ use super::rounds::SMALL;
 use super::{Document, document};
 use crate::daemon::App;
 use crate::flows::{self, Selection};
-use crate::nodes::ask::{NoAnswer, others};
+use crate::nodes::ask::{NoAnswer, others, require_key};
 
 /// Paths with a fault that a node of a large cluster lists.
 const MOST_FAULTS: usize = 8;
@@ -41,6 +41,11 @@ pub(crate) enum Question {
 }
 
 impl Question {
+    /// Its answer names pods. The others tell of nodes only, as `agent status --all` does.
+    fn is_private(&self) -> bool {
+        !matches!(self, Self::Paths | Self::Faults)
+    }
+
     fn json(&self) -> String {
         serde_json::to_string(self).unwrap_or_default()
     }
@@ -140,10 +145,13 @@ impl Service for Answers {
             let app = self.0.upgrade().ok_or_else(|| failed("the agent is ending".to_owned()))?;
             let ViewAsk { json } = asked.decode()?;
             // A later version may know more questions.
-            let question = serde_json::from_slice(&json).map_err(|_| Failure {
+            let question: Question = serde_json::from_slice(&json).map_err(|_| Failure {
                 code: Failure::UNKNOWN_KIND,
                 message: "this question is not known here".to_owned(),
             })?;
+            if question.is_private() {
+                require_key(&app.mesh)?;
+            }
             let json = answer(&app, &question).await.map_err(|error| failed(error.to_string()))?;
             Ok(Some(Frame::new(&ViewReply { json: json.into() })?))
         })

@@ -4,6 +4,8 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use anyhow::ensure;
+use weft_proto::api::flows::Flows;
+use weft_proto::api::network::Network;
 use weft_tests::browser::Browser;
 use weft_tests::{Cluster, PATIENCE, Result, wait_until};
 
@@ -71,4 +73,28 @@ fn the_command_passes_on_only_the_pages_requests_and_ends_with_its_input() -> Re
         Ok(ui.process.try_wait()?.is_some_and(|end| end.success()))
     })?;
     Ok(())
+}
+
+#[test]
+fn without_a_cluster_key_other_nodes_tell_neither_pods_nor_flows() -> Result {
+    let cluster = Cluster::builder().nodes(2).env("PASSWORD", "").start()?;
+    cluster.assert_reachable(&cluster.add_pods(1)?)?;
+    let ui = Ui::start(cluster.node(1))?;
+    for path in ["/v1/node?name=n2", "/v1/flows?node=n2"] {
+        let said = ui.get(path)?.text();
+        ensure!(said.starts_with("n2: it has no cluster key"), "{path}: {said}");
+    }
+    let Flows { flows, notes, .. } = ui.get("/v1/flows?all=true")?.json()?;
+    ensure!(notes.len() == 2 && notes.iter().all(|it| it.contains("cluster key")), "{notes:?}");
+    ensure!(!flows.is_empty() && flows.iter().all(|flow| flow.node == "n1"), "{flows:?}");
+
+    assert_eq!(ui.get("/v1/node?name=n1")?.code, 200);
+    wait_until("both nodes and their paths on the map", PATIENCE, || {
+        let nodes = ui.get("/v1/network")?.json::<Network>()?.nodes;
+        Ok(nodes.iter().filter(|node| !node.silent && node.paths.len() == 1).count() == 2)
+    })?;
+    let mut page = ui.browser()?;
+    page.click("[aria-label=Nodes] a", "n2")?;
+    page.wait_text("section", &["Pods", "it has no cluster key"])?;
+    page.wait_text("[aria-label=Paths] tr", &["n2 n1"]).map(drop)
 }
