@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use weft_host::collections::CollectTree;
 use weft_kube::service_names::ServiceNames;
-use weft_mesh::net::PeerNet;
-use weft_proto::api::flows::{End, Flows};
+use weft_mesh::net::{Liveness, Member, MeshView, PeerNet};
+use weft_proto::api::flows::{End, Flow, Flows};
 use weft_proto::api::network::NodeReport;
 use weft_proto::id::NodeId;
 
@@ -67,17 +67,46 @@ fn fill(flows: &mut Flows, names: &Pods) {
     }
 }
 
+/// The nodes that have each address. Every site behind NAT may use the same private ones.
+struct Nodes<'a>(BTreeMap<IpAddr, Vec<&'a Member>>);
+
+impl<'a> Nodes<'a> {
+    fn new(view: &'a MeshView) -> Self {
+        let mut nodes = BTreeMap::<_, Vec<_>>::new();
+        for member in view.members.values() {
+            for address in member.record.overlay.iter().chain(&member.record.underlay) {
+                nodes.entry(*address).or_default().push(member);
+            }
+        }
+        Self(nodes)
+    }
+
+    /// The node at this address, for the node that has counted. Nobody knows which nodes share a
+    /// site, so a private address behind NAT names only that node itself.
+    fn name(&self, address: IpAddr, counted_on: &str) -> Option<String> {
+        let is_here = |member: &Member| member.record.name == counted_on;
+        let is_private = |Member { record, .. }: &Member| {
+            record.is_behind_nat() && record.real_addresses().any(|own| own == address)
+        };
+        let holders = self.0.get(&address)?.iter().filter(|it| is_here(it) || !is_private(it));
+        // A new machine may have got the address of a dead one.
+        let holder = holders.max_by_key(|it| (is_here(it), it.liveness != Liveness::Dead))?;
+        Some(format!("node {}", holder.record.name))
+    }
+}
+
 /// Names what the counting nodes could not.
 pub(super) async fn complete(app: &App, flows: &mut Flows) {
-    let mut nodes = Pods::new();
-    for member in app.mesh.view().members.values() {
-        let addresses = member.record.overlay.iter().chain(&member.record.underlay);
-        nodes.extend(addresses.map(|address| (*address, format!("node {}", member.record.name))));
-    }
-    fill(flows, &nodes);
     // One node's pods are the other end of another node's flows.
     let named = ends(flows).filter_map(|end| end.address.zip(end.name.clone())).collect_tree();
     fill(flows, &named);
+    let view = app.mesh.view();
+    let nodes = Nodes::new(&view);
+    for Flow { node, from, to, .. } in &mut flows.flows {
+        for end in [from, to].into_iter().filter(|end| end.name.is_none()) {
+            end.name = end.address.and_then(|address| nodes.name(address, node));
+        }
+    }
 
     let (ledger, mut owners) = (app.consensus.ledger(), Vec::new());
     for end in ends(flows).filter(|end| end.name.is_none()) {
@@ -108,7 +137,7 @@ async fn pods_of(app: &App, node: NodeId) -> Arc<Pods> {
     app.health.watching.flows.names.pods.get(&node.to_string(), ask).await
 }
 
-async fn name_services(app: &App, flows: &mut Flows, nodes: &Pods) {
+async fn name_services(app: &App, flows: &mut Flows, nodes: &Nodes<'_>) {
     let mut services = Arc::default();
     if let Some(wired) = &app.kubernetes
         && flows.flows.iter().any(|flow| flow.service.is_some())
@@ -123,13 +152,15 @@ async fn name_services(app: &App, flows: &mut Flows, nodes: &Pods) {
             }
         }
     }
-    for end in flows.flows.iter_mut().filter_map(|flow| flow.service.as_mut()) {
-        let Some(address) = end.address else { continue };
-        let name = match nodes.get(&address) {
+    for Flow { node, service, .. } in &mut flows.flows {
+        let Some(End { address: Some(address), port, name }) = service else { continue };
+        *name = match nodes.name(*address, node) {
             // A node port, or else a host port.
-            Some(node) => end.port.and_then(|port| services.at_node_port(port)).or(Some(node)),
-            None => services.at(address),
+            Some(node) => {
+                let service = port.and_then(|port| services.at_node_port(port));
+                Some(service.map_or(node, str::to_owned))
+            }
+            None => services.at(*address).map(str::to_owned),
         };
-        end.name = name.map(str::to_owned);
     }
 }

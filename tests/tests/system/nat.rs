@@ -1,8 +1,10 @@
 //! Nodes behind home routers. The mesh needs no WireGuard; pods' packets do.
 
+use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use weft_proto::api::flows::Flows;
 use weft_proto::api::{ClusterStatus, Health, Reason};
 use weft_tests::apiserver::objects;
 use weft_tests::conditions::found;
@@ -81,6 +83,23 @@ fn ten_agents_in_four_sites_form_one_cluster() -> Result {
     println!("an agent has restarted: all pairs after {:?}", wait_all_answer(&cluster)?);
     cluster.node_mut(1).restart()?;
     println!("the relay has restarted: all pairs after {:?}", wait_all_answer(&cluster)?);
+    Ok(())
+}
+
+#[test]
+fn flows_name_no_node_of_another_site_that_has_the_same_address() -> Result {
+    let (cluster, _routers) = start("prefer", &[(&[2, 3], Ports::Kept), (&[4], Ports::Kept)])?;
+    wait_all_answer(&cluster)?;
+    // n2 and n4 have the first address. n3 has the second, which at n4's site is nobody's.
+    for (number, to) in [(2, "192.168.1.21:1"), (4, "192.168.1.21:1"), (4, "192.168.1.22:1")] {
+        let pod = cluster.node(number).add_pod()?;
+        pod.netns().run(|| UdpSocket::bind("0.0.0.0:0")?.send_to(b"x", to))??;
+    }
+    let Flows { flows, .. } = cluster.node(1).request("GET", "/v1/flows?all=true", b"")?.json()?;
+    let sent = flows.iter().filter(|flow| flow.to.port == Some(1));
+    let mut named: Vec<_> = sent.map(|it| format!("{}: {}", it.node, it.to.label())).collect();
+    named.sort();
+    assert_eq!(named, ["n2: node n2", "n4: 192.168.1.22", "n4: node n4"]);
     Ok(())
 }
 
