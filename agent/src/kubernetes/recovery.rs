@@ -210,9 +210,15 @@ async fn survive(app: &Arc<App>, wired: &Wired, state: &mut State) -> Result<(),
         None if decides(app).await => return Ok(()),
         None => {}
     }
+    let mut record = seen.record.clone();
+    if next.claim.is_none() {
+        // Only voters watch Nodes. Whoever leads next may never have seen those of the lost ones, and
+        // would never evict them; nodes without a vote would count them as voters for ever.
+        record.leaving.extend(votes.voters.iter().filter(|node| !view.is_alive(**node)));
+    }
     // Somebody may have written since, and then this does nothing.
     let now = Instant::now();
-    if write(wired, &seen.version, &seen.record, next.clone()).await? {
+    if write(wired, &seen.version, &record, next.clone()).await? {
         state.survivor.wrote(&next, me, now);
         if let Some(at) = state.survivor.has_right(&next, Instant::now()) {
             state.survivor = Survivor::default();

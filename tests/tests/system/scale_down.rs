@@ -112,6 +112,29 @@ fn three_of_five_voters_are_removed_at_once_and_then_again() -> Result {
     Ok(())
 }
 
+/// The survivors have had no vote, and so have never seen the Nodes of the others.
+#[test]
+fn all_voters_are_removed_at_once() -> Result {
+    let mut cluster = Cluster::builder().nodes(7).range(SMALL).kubernetes().start()?;
+    let mut here: Vec<usize> = (1..=7).collect();
+    let gone = wait_voters(&cluster, &here, 5)?;
+    here.retain(|n| !gone.contains(n));
+    let before = cluster.node(here[0]).status()?.consensus.applied;
+    for number in &gone {
+        remove_machine(&mut cluster, *number)?;
+        cluster.api()?.delete("nodes", "", &format!("n{number}"))?;
+    }
+    // One of the two gets no vote now either: it has a quorum once the lost voters are evicted.
+    for number in &here {
+        wait_recovered(cluster.node(*number), before)?;
+    }
+    wait_until("the lost voters to be evicted", PATIENCE, || {
+        Ok(cluster.node(here[0]).status()?.ipam.owners.len() == here.len())
+    })
+    .with_context(|| cluster.node(here[0]).log_tail())
+    .map(drop)
+}
+
 /// The Cluster Autoscaler gives a machine five seconds after it has marked its Node.
 #[test]
 fn votes_leave_machines_that_are_about_to_be_removed() -> Result {
