@@ -8,6 +8,8 @@
 
 pub(crate) mod capture;
 mod connect;
+#[doc(hidden)]
+pub mod inspect;
 mod kernel;
 mod locate;
 mod relay;

@@ -66,7 +66,7 @@ pub(super) fn read(fast: &FlowBytes, mut each: impl FnMut(&Connection)) -> Resul
     )
 }
 
-fn parse(body: &[u8], fast: &FlowBytes) -> Option<Connection> {
+pub(super) fn parse(body: &[u8], fast: &FlowBytes) -> Option<Connection> {
     // One pass: a table may have a million entries.
     let mut found: [&[u8]; CTA_ID as usize + 1] = Default::default();
     for (kind, value) in attrs(body) {

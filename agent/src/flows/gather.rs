@@ -60,7 +60,7 @@ fn ends(flow: &Flow) -> Ends {
 }
 
 /// Lists each flow once: refused ones first, the latest on top; then the busiest.
-fn merge(mut flows: Vec<Flow>) -> Vec<Flow> {
+pub(super) fn merge(mut flows: Vec<Flow>) -> Vec<Flow> {
     // The client's node has named the client. Only that node knows which service was called.
     let at_client = |flow: &Flow| flow.from.name.is_some() || flow.service.is_some();
     // For the same ends: the node whose count is taken, and whether they were refused.

@@ -8,6 +8,8 @@
 
 mod conntrack;
 pub(crate) mod gather;
+#[doc(hidden)]
+pub mod inspect;
 pub(crate) mod local;
 mod names;
 mod table;

@@ -8,6 +8,8 @@
 
 pub(crate) mod cache;
 mod demand;
+#[doc(hidden)]
+pub mod inspect;
 pub(crate) mod meter;
 mod overview;
 pub mod page;

@@ -68,9 +68,9 @@ pub(crate) struct Packets {
     pub(crate) lost: u64,
 }
 
-struct Capture {
+pub(super) struct Capture {
     asker: Asker,
-    waiting: Packets,
+    pub(super) waiting: Packets,
     bytes: usize,
     fetched: Instant,
     /// The number that the kernel's next message should have.
@@ -78,8 +78,12 @@ struct Capture {
 }
 
 impl Capture {
+    pub(super) fn new(asker: Asker) -> Self {
+        Self { asker, waiting: Packets::default(), bytes: 0, fetched: Instant::now(), next: 0 }
+    }
+
     /// Takes a message of the log group.
-    fn add(&mut self, payload: &[u8], at_us: u64) -> Option<()> {
+    pub(super) fn add(&mut self, payload: &[u8], at_us: u64) -> Option<()> {
         let body = payload.get(4..)?;
         let number = be32(attr(body, 12)?)?;
         self.waiting.lost += u64::from(number.wrapping_sub(self.next));
@@ -204,8 +208,7 @@ pub(super) async fn begin(app: &App, wish: Wish, asker: Asker) -> Result<bool, S
                         .iter()
                         .flat_map(|(end, device, peers)| rules(*end, device, peers, port, group));
                     let table = Table::new(rules.collect())?;
-                    let (waiting, fetched) = (Packets::default(), Instant::now());
-                    lock(&all).insert(id, Capture { asker, waiting, bytes: 0, fetched, next: 0 });
+                    lock(&all).insert(id, Capture::new(asker));
                     let _ = tell.take().map(|tell| tell.send(Ok(())));
                     Ok(table)
                 };
@@ -245,8 +248,7 @@ mod tests {
 
     #[test]
     fn what_does_not_fit_is_counted_and_only_the_asker_gets_the_rest() {
-        let (waiting, fetched) = (Packets::default(), Instant::now());
-        let mut capture = Capture { asker: Asker::ThisNode, waiting, bytes: 0, fetched, next: 0 };
+        let mut capture = Capture::new(Asker::ThisNode);
         // The kernel has lost the first five.
         (5..105).for_each(|number| _ = capture.add(&message(number, &[0x45; 60_000]), 1));
         let captures = Captures::default();

@@ -106,7 +106,7 @@ fn expression(name: &str, body: &[u8]) -> Option<String> {
 }
 
 /// `inet weft`, and the attributes of a message about something in that table.
-fn of_table(payload: &[u8]) -> Option<(String, &[u8])> {
+pub(crate) fn of_table(payload: &[u8]) -> Option<(String, &[u8])> {
     let body = payload.get(4..)?;
     Some((format!("{} {}", family(payload[0]), text(attr(body, 1)?)), body))
 }
@@ -115,7 +115,7 @@ fn is_ours(table: &str) -> bool {
     table.split(' ').nth(1).is_some_and(|name| name.starts_with(NFT_TABLE))
 }
 
-fn base_chain(payload: &[u8]) -> Option<String> {
+pub(crate) fn base_chain(payload: &[u8]) -> Option<String> {
     let (table, body) = of_table(payload)?;
     let hook = attr(body, 4)?;
     let hooks = ["prerouting", "input", "forward", "output", "postrouting", "ingress"];
@@ -129,7 +129,7 @@ fn base_chain(payload: &[u8]) -> Option<String> {
     ))
 }
 
-fn rule(table: &str, body: &[u8]) -> Option<String> {
+pub(crate) fn rule(table: &str, body: &[u8]) -> Option<String> {
     let mut line = format!("{table} {} #{}:", text(attr(body, 2)?), be64(attr(body, 3)?)?);
     for (_, one) in attrs(attr(body, 4)?) {
         let name = text(attr(one, 1)?);
@@ -202,12 +202,5 @@ mod tests {
             "inet weft forward #7: [meta iifname] [== \"weft-vx\"] [@nh,12,4] [& 255.240.0.0] \
              [== 10.32.0.0] [notrack] [jump clamp]"
         );
-    }
-
-    proptest::proptest! {
-        #[test]
-        fn garbage_never_panics(bytes in proptest::collection::vec(0..12_u8, 0..80)) {
-            let _ = (base_chain(&bytes), rule("", &bytes), data(&bytes), value(&bytes));
-        }
     }
 }

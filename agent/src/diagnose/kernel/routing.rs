@@ -50,7 +50,7 @@ impl fmt::Display for Link {
     }
 }
 
-fn link(payload: &[u8]) -> Option<(u32, Link)> {
+pub(crate) fn link(payload: &[u8]) -> Option<(u32, Link)> {
     let (body, up) = (payload.get(16..)?, (IFF_UP | IFF_LOWER_UP).cast_unsigned());
     let stats = attr(body, 23).unwrap_or_default();
     let counter = |n: usize| stats.get(8 * n..)?.first_chunk().copied().map(u64::from_ne_bytes);
@@ -103,6 +103,15 @@ pub(crate) struct Routing {
 /// Makes a line of a message.
 type Reader = fn(&BTreeMap<u32, Link>, &[u8]) -> Option<String>;
 
+/// Name, request, the length of its header, and reader.
+pub(crate) const LISTS: [(&str, u16, usize, Reader); 5] = [
+    ("addresses", RTM_GETADDR, 8, address),
+    ("routes", RTM_GETROUTE, 12, route),
+    ("rules", RTM_GETRULE, 12, rule),
+    ("nexthops", RTM_GETNEXTHOP, 8, nexthop),
+    ("neighbours", RTM_GETNEIGH, 12, neighbour),
+];
+
 impl Routing {
     pub(crate) fn open() -> Result<Self, Refused> {
         let mut socket = Requests::open(NETLINK_ROUTE as isize)?;
@@ -135,14 +144,7 @@ impl Routing {
             links.add(format_args!("{line}"));
         }
         let mut all = vec![("links", links.finish(Ok(())))];
-        let lists: [(&str, u16, usize, Reader); 5] = [
-            ("addresses", RTM_GETADDR, 8, address),
-            ("routes", RTM_GETROUTE, 12, route),
-            ("rules", RTM_GETRULE, 12, rule),
-            ("nexthops", RTM_GETNEXTHOP, 8, nexthop),
-            ("neighbours", RTM_GETNEIGH, 12, neighbour),
-        ];
-        for (name, kind, header, reader) in lists {
+        for (name, kind, header, reader) in LISTS {
             let mut lines = Lines::new(limit);
             let read = self.socket.dump(
                 kind,
@@ -288,19 +290,4 @@ fn neighbour(links: &BTreeMap<u32, Link>, payload: &[u8]) -> Option<String> {
 /// The device of a message of netfilter, which writes its numbers big-endian.
 pub(crate) fn named(routing: &Routing, index: Option<&[u8]>) -> Option<String> {
     device(&routing.links, index.and_then(be32)).map(str::to_owned)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    proptest::proptest! {
-        #[test]
-        fn garbage_never_panics(bytes in proptest::collection::vec(0..24_u8, 0..80)) {
-            link(&bytes);
-            for reader in [address, route, rule, nexthop, neighbour] {
-                reader(&BTreeMap::new(), &bytes);
-            }
-        }
-    }
 }

@@ -28,7 +28,7 @@ pub(crate) fn query(name: &str) -> Result<Vec<u8>, String> {
 }
 
 /// What an answer says; `None` for what answers another question.
-fn read(answer: &[u8], id: [u8; 2], rtt_us: u32) -> Option<Outcome> {
+pub(in crate::diagnose) fn read(answer: &[u8], id: [u8; 2], rtt_us: u32) -> Option<Outcome> {
     let [flags, code] = *answer.strip_prefix(&id)?.first_chunk()?;
     let failed = |why: &str| Outcome::Failed(why.to_owned());
     (flags & 0x80 != 0).then(|| match code & 0x0f {

@@ -6,9 +6,9 @@
 //!
 //! What was sent is compared with what has arrived, so each direction of a path is judged by itself.
 
-mod dns;
+pub(super) mod dns;
 pub(crate) mod judge;
-mod probes;
+pub(super) mod probes;
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -174,7 +174,7 @@ pub(super) async fn send(app: &App, plan: &Plan) -> Result<Sent, String> {
 
 impl Plan {
     /// Holds another node's plan to the limits. `inside`: is this address in the pod network?
-    fn check(&self, inside: impl Fn(IpAddr) -> bool) -> Result<(), String> {
+    pub(super) fn check(&self, inside: impl Fn(IpAddr) -> bool) -> Result<(), String> {
         let targets = || self.tcp.iter().chain(&self.dns);
         let outside = self.tcp.iter().filter(|to| !inside(to.ip())).count() + self.dns.len();
         if outside > OUTSIDE + 1 || self.peers.len().max(self.tcp.len()) > 2 * NODES + OUTSIDE + 1 {

@@ -45,7 +45,7 @@ enum Kind {
 
 /// The test's number, kind, whether it is an answer, size and the sender's clock; then padding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Probe {
+pub(in crate::diagnose) struct Probe {
     run: u64,
     kind: Kind,
     answer: bool,
@@ -56,7 +56,7 @@ struct Probe {
 impl Probe {
     const LENGTH: usize = 16;
 
-    fn encode(self, length: usize) -> Vec<u8> {
+    pub(in crate::diagnose) fn encode(self, length: usize) -> Vec<u8> {
         let mut bytes = self.run.to_be_bytes().to_vec();
         bytes.extend([self.kind as u8, u8::from(self.answer)]);
         bytes.extend(self.size.to_be_bytes());
@@ -65,7 +65,7 @@ impl Probe {
         bytes
     }
 
-    fn decode(bytes: &[u8]) -> Option<Self> {
+    pub(in crate::diagnose) fn decode(bytes: &[u8]) -> Option<Self> {
         let (run, rest) = bytes.split_first_chunk()?;
         let [kind, answer, s0, s1, t0, t1, t2, t3] = *rest.first_chunk()?;
         Some(Self {

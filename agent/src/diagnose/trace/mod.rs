@@ -1,6 +1,6 @@
 //! `agent trace`, on each node of the way: what its kernel and its policies would do with a packet.
 
-mod watch;
+pub(super) mod watch;
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -30,7 +30,7 @@ const EVENTS: usize = 256;
 
 /// A packet has matched a rule, or come to the end of a chain.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Event {
+pub(in crate::diagnose) struct Event {
     /// The same for all events of a packet.
     id: u32,
     /// `inet weft`.
@@ -45,7 +45,10 @@ struct Event {
     leaves_by: Option<String>,
 }
 
-fn decode(payload: &[u8], device: impl Fn(Option<&[u8]>) -> Option<String>) -> Option<Event> {
+pub(in crate::diagnose) fn decode(
+    payload: &[u8],
+    device: impl Fn(Option<&[u8]>) -> Option<String>,
+) -> Option<Event> {
     let body = payload.get(4..)?;
     let verdict = match be32(attr(body, 4)?)? {
         POLICY if be32(attr(body, 16)?)? == 0 => "drop",
@@ -72,7 +75,7 @@ fn decode(payload: &[u8], device: impl Fn(Option<&[u8]>) -> Option<String>) -> O
 }
 
 /// What became of the packet of these events. `own` is the table that has marked it.
-fn steps(events: &[Event], own: &str, flow: Flow) -> Vec<Step> {
+pub(in crate::diagnose) fn steps(events: &[Event], own: &str, flow: Flow) -> Vec<Step> {
     let mut steps = Vec::new();
     let seen = |passes, message| Step::new("seen", passes, message);
     let (mut from, mut to, mut port) = (flow.from, flow.to, flow.port);
@@ -212,12 +215,5 @@ mod tests {
             steps(&events, "tap", flow)[0].message,
             "a packet passes inet weft and leaves by eth0"
         );
-    }
-
-    proptest::proptest! {
-        #[test]
-        fn garbage_never_panics(bytes in proptest::collection::vec(0..18_u8, 0..120)) {
-            decode(&bytes, |_| None);
-        }
     }
 }

@@ -64,6 +64,22 @@ pub(super) fn requests() -> Vec<Vec<u8>> {
     out
 }
 
+/// What the page, `agent flows` and the diagnostic commands ask.
+pub(super) fn page_requests() -> Vec<Vec<u8>> {
+    const ORDER: &str = r#"{"nodes":["n1"],"request":{"locate":"a/b"},"patience_ms":1}"#;
+    let head = "HTTP/1.1\r\nHost: 127.0.0.1:6784\r\nx-weft-token: $TOKEN\r\n";
+    let gets = [
+        "/v1/network?after=17",
+        "/v1/explain?reason=PeerDead",
+        "/v1/node?name=n%31",
+        "/v1/flows?all=true&pod=shop%2F&refused=false&limit=2000",
+        "/v1/flows?node=n1&pod=&limit=1",
+    ];
+    let gets = gets.map(|path| format!("GET {path} {head}\r\n"));
+    let post = format!("POST /v1/diagnose {head}Content-Length: {}\r\n\r\n{ORDER}", ORDER.len());
+    gets.into_iter().chain([post]).map(Into::into).collect()
+}
+
 thread_local! {
     static RUNTIME: Option<tokio::runtime::Runtime> =
         tokio::runtime::Builder::new_current_thread().enable_all().build().ok();

@@ -1,4 +1,4 @@
-//! An agent that does nothing but count what would have changed something.
+//! An agent that does nothing but count what would have changed something, or told what is for root.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,7 +8,12 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use ipnet::IpNet;
 use weft_agent::api::backend::Backend;
+use weft_agent::diagnose::{Order, Reply};
+use weft_agent::flows::{Scope, Selection};
+use weft_agent::ui::{Document, Observer};
 use weft_cluster::leases::BackendError;
+use weft_config::StatusUi;
+use weft_proto::api::flows::{Flows, MAX_FLOWS};
 use weft_proto::api::{
     AttachRequest, Attachment, ConsensusStatus, DataplaneStatus, GcReply, GcRequest, Health,
     IpamStatus, LeaseInfo, MeshStatus, NodeStatus, OverlayStatus, Readiness, Status,
@@ -23,7 +28,7 @@ pub(super) struct Counting {
 type Answer<'a, T> = BoxFuture<'a, Result<T, BackendError>>;
 
 impl Counting {
-    /// Calls that change something.
+    /// Calls that need the token.
     pub(super) fn changes(&self) -> usize {
         self.changes.load(Ordering::Relaxed)
     }
@@ -38,7 +43,42 @@ fn none<T>() -> Result<T, BackendError> {
     Err(BackendError::NotFound("nothing is here".to_owned()))
 }
 
+impl Observer for Counting {
+    fn network(&self, _: u64) -> BoxFuture<'_, Document> {
+        Box::pin(std::future::ready(Ok("{}".into())))
+    }
+
+    fn node(&self, name: String) -> BoxFuture<'_, Document> {
+        self.change(if name.is_empty() { out_of_bounds() } else { none() })
+    }
+
+    fn flows(&self, _: Scope, Selection { limit, .. }: Selection) -> BoxFuture<'_, Document> {
+        self.change(if (1..=MAX_FLOWS).contains(&limit) { none() } else { out_of_bounds() })
+    }
+
+    fn flows_for_metrics(&self) -> BoxFuture<'_, Option<Flows>> {
+        Box::pin(std::future::ready(None))
+    }
+
+    fn exposure(&self) -> StatusUi {
+        StatusUi::Off
+    }
+}
+
+/// Becomes the code 500, which fails the target.
+fn out_of_bounds() -> Document {
+    Err(BackendError::Internal("this should have been refused".to_owned()))
+}
+
 impl Backend for Counting {
+    fn observer(&self) -> Option<&dyn Observer> {
+        Some(self)
+    }
+
+    fn diagnose(&self, _: Order) -> Answer<'_, Vec<Reply>> {
+        self.change(Ok(Vec::new()))
+    }
+
     fn status(&self) -> Status {
         Status {
             health: Health::Ok,

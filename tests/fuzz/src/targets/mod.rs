@@ -5,7 +5,9 @@ mod backend;
 mod cni;
 mod config;
 mod consensus;
+mod diagnose;
 mod files;
+mod flows;
 mod ledger;
 mod mesh;
 mod netlink;
@@ -37,6 +39,7 @@ pub(crate) const ALL: &[Target] = &[
     target("journal", files::journal, files::journals),
     target("state_files", files::state, files::states),
     long(target("http_server", api::server, api::requests), 2048),
+    long(target("http_page", api::server, api::page_requests), 2048),
     target("http_client", api::client, api::answers),
     target("cni_conf", cni::conf, cni::confs),
     target("cni_env", cni::env, cni::envs),
@@ -50,4 +53,13 @@ pub(crate) const ALL: &[Target] = &[
     target("conntrack", policy::connection, cni::connections),
     target("policy_sets", policy::sets, cni::nothing),
     long(target("policy_objects", policy::objects, config::objects), 8192),
+    target("view_question", flows::question, flows::questions),
+    target("view_answer", flows::answer, flows::answers),
+    target("flow_entries", flows::entries, flows::tables),
+    target("diagnose_step", diagnose::step, diagnose::steps),
+    target("diagnose_answer", diagnose::answer, diagnose::answers),
+    target("test_probe", diagnose::probe, diagnose::probes),
+    target("captured_packet", diagnose::captured, diagnose::logged),
+    target("nft_trace", diagnose::trace, diagnose::traces),
+    target("kernel_lists", diagnose::listed, diagnose::lists),
 ];

@@ -1,0 +1,122 @@
+//! The page and `agent flows`: what nodes ask each other and answer, and the kernel's connections.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use serde_json::json;
+use weft_agent::api::backend::Backend;
+use weft_agent::flows::inspect::{merged, of_entries};
+use weft_agent::status::flows::{metrics, render};
+use weft_agent::ui::inspect;
+use weft_netlink::codec::{Writer, attrs};
+use weft_proto::api::flows::{End, Flow, Flows, Refusal};
+use weft_proto::api::network::{NodeReport, Path};
+use weft_proto::api::{Condition, Health, NodeSummary, Reason};
+
+use super::backend::Counting;
+
+pub(super) fn questions() -> Vec<Vec<u8>> {
+    let flows = r#"{"flows":{"pod":"shop/","refused":true,"limit":5}}"#;
+    [r#""paths""#, r#""faults""#, r#""details""#, r#""pods""#, flows].map(Into::into).into()
+}
+
+/// What is read is written so that it is read the same.
+pub(super) fn question(bytes: &[u8]) {
+    if let Some(written) = inspect::question(bytes) {
+        assert_eq!(inspect::question(&written).as_ref(), Some(&written));
+    }
+}
+
+pub(super) fn answers() -> Vec<Vec<u8>> {
+    let end = |last| End {
+        address: Some([10, 32, 0, last].into()),
+        port: Some(80),
+        name: Some("a/\u{1b}b\n".to_owned()),
+    };
+    let flow = |node: &str, refused: bool| Flow {
+        node: node.to_owned(),
+        from: end(1),
+        to: end(2),
+        service: Some(end(3)),
+        bytes: [u64::MAX, 1],
+        bytes_per_second: [1e308, -1.0],
+        refused: refused.then(|| Refusal { ago_s: u64::MAX, ..Refusal::default() }),
+        ..Flow::default()
+    };
+    let flows = vec![flow("n1", false), flow("n2", false), flow("n2", true), Flow::default()];
+    let report = |name: &str, answers| {
+        let conditions = vec![Condition::new(Health::Broken, Reason::Exhausted, "full", "grow")];
+        NodeReport {
+            summary: NodeSummary {
+                name: name.to_owned(),
+                answers,
+                conditions,
+                ..Default::default()
+            },
+            leases: u64::MAX,
+            paths: vec![Path { to: "n2".to_owned(), ..Path::default() }],
+            ..NodeReport::default()
+        }
+    };
+    let flows = json!(Flows { flows, truncated: true, notes: vec!["a note".to_owned()] });
+    let reports = json!([report("n1", true), report("n2", false), report("n3", true)]);
+    [flows, reports].map(|json| json.to_string().into()).into()
+}
+
+/// Flows of other nodes, or a list of their reports. Lists stay bounded, and no text of theirs steers
+/// a terminal or begins a line of the metrics.
+pub(super) fn answer(bytes: &[u8]) {
+    const LIMIT: usize = 3;
+    if let Ok(mut all) = serde_json::from_slice::<Flows>(bytes) {
+        all.flows = merged(all.flows, LIMIT);
+        assert!(all.flows.len() <= LIMIT && all.flows.is_sorted_by_key(|it| it.refused.is_none()));
+        assert!(!render(&all).contains(|c: char| c.is_control() && c != '\n'));
+        let is_ours = |line: &str| line.starts_with("# ") || line.starts_with("weft_flow_");
+        assert!(metrics(&all).lines().all(is_ours));
+    }
+    if let Ok(reports) = serde_json::from_slice::<Vec<NodeReport>>(bytes) {
+        let asked = reports.len();
+        assert!(inspect::network(&Counting::default().status(), reports).nodes.len() <= asked);
+    }
+}
+
+/// Two connections of one flow in each family, with counters that overflow when they are added.
+pub(super) fn tables() -> Vec<Vec<u8>> {
+    let table = |first: u16, ends: [IpAddr; 2]| {
+        let entry = |w: &mut Writer| {
+            for (kind, [from, to]) in [(1, ends), (2, [ends[1], ends[0]])] {
+                w.nest(kind, |w| {
+                    w.nest(1, |w| {
+                        w.attr_ip(first, from);
+                        w.attr_ip(first + 1, to);
+                    });
+                    w.nest(2, |w| {
+                        w.attr_u8(1, 6);
+                        w.attr(2, &[0, 80]);
+                        w.attr(3, &[0, 80]);
+                    });
+                });
+            }
+            w.attr_be32(3, 2);
+            w.nest(4, |w| w.nest(1, |w| w.attr_u8(1, 3)));
+            [9, 10].into_iter().for_each(|kind| w.nest(kind, |w| w.attr(2, &[0xff; 8])));
+        };
+        let mut w = Writer::default();
+        (0..2).for_each(|_| w.nest(1, entry));
+        w.bytes().to_vec()
+    };
+    let v6 = |last: u16| IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, last]);
+    vec![table(1, [1, 2].map(|last| [10, 32, 0, last].into())), table(3, [1, 2].map(v6))]
+}
+
+/// Entries of the kernel's table, each in an attribute. None counts twice, or outside the pod network.
+pub(super) fn entries(bytes: &[u8]) {
+    let ranges: Vec<IpNet> =
+        ["10.32.0.0/12", "fd00::/64"].iter().flat_map(|it| it.parse()).collect();
+    let flows = of_entries(&ranges, attrs(bytes).map(|(_, entry)| entry));
+    assert!(flows.iter().map(|flow| flow.connections).sum::<u64>() <= attrs(bytes).count() as u64);
+    let inside = |end: &End| end.address.is_some_and(|ip| ranges.iter().any(|it| it.contains(&ip)));
+    for flow in flows {
+        assert!(flow.open <= flow.connections && (inside(&flow.from) || inside(&flow.to)));
+    }
+}
