@@ -82,7 +82,7 @@ pub(super) fn merge(mut flows: Vec<Flow>) -> Vec<Flow> {
     });
     let mut sorted = BTreeMap::new();
     for (index, flow) in flows.into_iter().enumerate() {
-        let ago = flow.refused.as_ref().map_or(u64::MAX, |refusal| refusal.ago_s);
+        let ago = (flow.refused.is_none(), flow.refused.as_ref().map(|refusal| refusal.ago_s));
         let rate = flow.bytes_per_second.iter().sum::<f64>() as u64;
         sorted.insert((ago, !rate, !flow.bytes[0].saturating_add(flow.bytes[1]), index), flow);
     }
