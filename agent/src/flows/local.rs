@@ -19,7 +19,8 @@ use crate::daemon::App;
 
 /// Between the starts of the first two readings: one alone has no rates.
 const FIRST_PAUSE: Duration = Duration::from_millis(300);
-const SHORTEST_PAUSE: Duration = Duration::from_secs(2);
+/// Also with few connections a reading takes some 15 ms: the kernel walks through all its buckets.
+const SHORTEST_PAUSE: Duration = Duration::from_secs(4);
 /// The pause is so many times the processor time of a reading: less than 1 % of a processor,
 /// however many connections there are and however many ask.
 const PAUSE_FACTOR: u32 = 125;
