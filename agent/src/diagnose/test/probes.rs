@@ -25,10 +25,18 @@ const LIFE: Duration = Duration::from_secs(40);
 const ROUNDS: usize = 25;
 /// Between two rounds.
 const PAUSE: Duration = Duration::from_millis(5);
-/// The two passes: over how many paths and rounds each is spread, and how long it waits for the
-/// last answers. The second looks more closely at the paths that have lost something.
-const PASSES: [(usize, Duration); 2] =
-    [(300, Duration::from_millis(400)), (1500, Duration::from_millis(700))];
+/// Rounds times paths in the whole cluster, for the first pass. Paths grow with the square of the
+/// nodes, and virtual machines may all share one host.
+const FIRST_PASS: usize = 7500;
+/// Rounds times paths of one node, for the second. It looks more closely at those that have lost
+/// something.
+const SECOND_PASS: usize = 1500;
+/// How long each pass waits after an answer for the next one, beside twice the longest round trip.
+const PATIENCE: [Duration; 2] = [Duration::from_millis(400), Duration::from_millis(700)];
+/// How long it waits at most for all: the command gives this step six seconds.
+const LONGEST_WAIT: Duration = Duration::from_millis(2200);
+/// Between two looks whether all have come.
+const LOOK: Duration = Duration::from_millis(25);
 /// Paths on which the largest size that gets through is looked for, and the sizes tried on each.
 const SEARCHES: usize = 8;
 const SIZES: u32 = 100;
@@ -222,27 +230,46 @@ impl Run {
             let _ = socket.writable().await;
         }
         let mut open = peers.clone();
-        for (budget, patience) in PASSES {
+        let first = (FIRST_PASS / peers.len().max(1), 1, PATIENCE[0]);
+        for (budget, least, patience) in [first, (SECOND_PASS, 2, PATIENCE[1])] {
             let Some(rounds) = budget.checked_div(open.len()) else { break };
             self.search(&open).await;
-            for _ in 0..rounds.clamp(2, ROUNDS) {
+            for _ in 0..rounds.clamp(least, ROUNDS) {
                 for (to, full) in &open {
                     self.send(*to, Kind::Small, 0);
                     self.send(*to, Kind::Large, *full);
                 }
                 tokio::time::sleep(PAUSE).await;
             }
-            let deadline = Instant::now() + patience;
-            while !open.is_empty() && Instant::now() < deadline {
-                open.retain(|(to, _)| !self.tally(*to).is_whole());
-                tokio::time::sleep(PAUSE).await;
-            }
+            self.wait(&mut open, patience).await;
         }
         let path = |(to, _): &(SocketAddr, u32)| {
             let Tally { sent, rtt_us, error, .. } = self.tally(*to);
             Path { to: to.ip(), sent, rtt_us, error }
         };
         peers.iter().map(path).collect()
+    }
+
+    /// Takes the paths whose answers are all there out of `open`. It waits while answers keep coming:
+    /// to take late ones for lost would bring a second pass upon nodes that are busy already.
+    async fn wait(&self, open: &mut Vec<(SocketAddr, u32)>, patience: Duration) {
+        let began = tokio::time::Instant::now();
+        let (mut seen, mut last) = (0, began);
+        loop {
+            tokio::time::sleep(LOOK).await;
+            let tallies = lock(&self.tallies);
+            open.retain(|(to, _)| tallies.get(&to.ip()).is_some_and(|tally| !tally.is_whole()));
+            let count = |it: &Tally| u64::from(it.answered.small) + u64::from(it.answered.large);
+            let answers: u64 = tallies.values().map(count).sum();
+            if answers > seen {
+                (seen, last) = (answers, tokio::time::Instant::now());
+            }
+            let slowest = tallies.values().filter_map(|tally| tally.rtt_us).max().unwrap_or(0);
+            let quiet = patience + 2 * Duration::from_micros(slowest.into());
+            if open.is_empty() || last.elapsed() >= quiet || began.elapsed() >= LONGEST_WAIT {
+                return;
+            }
+        }
     }
 
     /// Tries sizes on paths that have carried small probes and no large one.
@@ -277,6 +304,23 @@ mod tests {
         assert_eq!(paths[0].sent.largest, 1400);
         assert_eq!(stranger.get(8).unwrap().probe(&peers, 1450).await[0].rtt_us, None);
         assert_eq!(other.end(7).unwrap(), [(ip(1), paths[0].sent)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_answers_slowly_gets_no_second_pass() {
+        let (runs, slow) = (Runs::default(), UdpSocket::bind("127.0.0.2:0").await.unwrap());
+        runs.begin(7, &[[127, 0, 0, 1].into()]).unwrap();
+        let peers = [(slow.local_addr().unwrap(), 100)];
+        tokio::spawn(async move {
+            let mut head = [0; Probe::LENGTH];
+            while let Ok((_, from)) = slow.recv_from(&mut head).await {
+                tokio::time::sleep(PATIENCE[0] / 20).await;
+                let answer = Probe { answer: true, ..Probe::decode(&head).unwrap() };
+                slow.send_to(&answer.encode(0), from).await.unwrap();
+            }
+        });
+        let paths = runs.get(7).unwrap().probe(&peers, 100).await;
+        assert_eq!(paths[0].sent.large as usize, ROUNDS);
     }
 
     #[tokio::test(start_paused = true)]
