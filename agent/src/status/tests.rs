@@ -431,3 +431,15 @@ fn alerts_ask_for_what_there_is() {
     let asked = names(include_str!("../../../deploy/alerts.yaml"));
     assert!(asked.len() >= 3 && asked.is_subset(&there), "{asked:?}");
 }
+
+/// People's dashboards and alerts depend on them. The list only grows.
+#[test]
+fn released_metrics_keep_their_names_and_types() {
+    let mut status = sample::status();
+    status.encryption = Some(EncryptionStatus { mode: "prefer".into(), peers: 1, encrypted: 1 });
+    let process = metrics::Process::read();
+    let text = metrics::render(&status, &StatsSnapshot::default(), process.as_ref());
+    let is_missing = |metric: &&str| !text.contains(&format!("# TYPE {metric}\n"));
+    let released = include_str!("tests/released_metrics.txt").lines();
+    assert_eq!(released.filter(is_missing).collect::<Vec<_>>(), [""; 0]);
+}
