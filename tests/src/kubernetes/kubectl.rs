@@ -56,19 +56,30 @@ impl Kubectl {
         format!("{inside}{} --kubeconfig {}", self.exe.display(), self.kubeconfig.display())
     }
 
+    /// The namespace that it runs in, unless it is ours.
+    pub fn netns(&self) -> Option<&Netns> {
+        self.netns.as_ref()
+    }
+
     /// Any command, whatever it returns.
     pub fn output(&self, arguments: &[&str]) -> Result<Output> {
         self.start(arguments, None)
     }
 
-    /// `kubectl weft`, with the plugin of this checkout; what it has said, if it succeeds.
-    pub fn weft(&self, arguments: &[&str]) -> Result<String> {
+    /// `kubectl weft`, with the plugin of this checkout.
+    pub fn weft_command(&self, arguments: &[&str]) -> Result<Command> {
         let ours = [manifest::path("deploy"), self.exe.with_file_name("")];
         let path = env::var_os("PATH").unwrap_or_default();
         let path = env::join_paths(ours.into_iter().chain(env::split_paths(&path)))?;
         let mut command = self.command();
         command.env("PATH", path).env("KUBECONFIG", &self.kubeconfig).arg("weft").args(arguments);
-        let Output { status, stdout, stderr } = command.stdin(Stdio::null()).output()?;
+        command.stdin(Stdio::null());
+        Ok(command)
+    }
+
+    /// Runs that; what it has said, if it succeeds.
+    pub fn weft(&self, arguments: &[&str]) -> Result<String> {
+        let Output { status, stdout, stderr } = self.weft_command(arguments)?.output()?;
         let said = String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned();
         ensure!(status.success(), "kubectl weft {}: {status}: {said}", arguments.join(" "));
         Ok(said)

@@ -15,6 +15,7 @@ mod reach;
 mod refusals;
 mod stopped;
 mod takeover;
+mod tools;
 mod traffic;
 mod workloads;
 
@@ -61,6 +62,8 @@ fn the_manifest_on_three_nodes() -> Result {
     })?;
     report.step("reachability", || reach::all(&cluster));
     report.step("large transfers", || reach::large(&cluster));
+    report.step("the fast path", || tools::fast_path(&cluster));
+    report.step("kubectl weft", || tools::commands(&cluster));
     report.step("an ingress", || ingress::serves(&cluster));
     report.step("rolling restart under traffic", || disruptions::rolling_restart(&cluster));
     report.step("0 → 60 → 0 pods", || churn::rounds(&cluster));

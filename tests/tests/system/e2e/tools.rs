@@ -1,0 +1,84 @@
+//! What an operator gets with the manifest as it is: the fast path, and `kubectl weft`.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::os::unix::process::CommandExt;
+use std::process::{ChildStdout, Stdio};
+
+use anyhow::{Context, ensure};
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
+use weft_tests::kubernetes::KubeCluster;
+use weft_tests::kubernetes::weft::AgentOf;
+use weft_tests::{PATIENCE, Result, stream, wait_until};
+
+use super::workloads::{self, BULK, Service};
+
+/// The agents have no right to load programs, and kube-proxy's rules keep no pod from them.
+pub(crate) fn fast_path(cluster: &KubeCluster) -> Result<String> {
+    const BYTES: usize = 64 << 20;
+    let pods = workloads::attach(cluster)?;
+    let to = pods.iter().find(|pod| pod.pod.name.starts_with("single-")).context("no `single`")?;
+    let from = pods.iter().find(|pod| pod.pod.node != to.pod.node).context("no pod elsewhere")?;
+    let family = cluster.families()[0];
+    let (at, via) = (to.pod.at(family, BULK)?, Service::of(cluster, "single")?.at(family, BULK)?);
+    let node = cluster.node_named(&from.pod.node)?.netns();
+    let tracked = || -> Result<usize> {
+        let table = node.exec(&["cat", "/proc/net/nf_conntrack"])?;
+        let counts = table.split_whitespace().filter_map(|word| word.strip_prefix("bytes="));
+        Ok(counts.filter_map(|count| count.parse::<usize>().ok()).sum())
+    };
+    wait_until("a transfer through a service to skip the stack", PATIENCE, || {
+        let before = tracked()?;
+        stream::bulk_in(from, to, at, Some(via), BYTES)?;
+        Ok(tracked()?.checked_sub(before).is_some_and(|bytes| bytes < BYTES / 4))
+    })?;
+    for node in cluster.nodes() {
+        let how = AgentOf(node).status()?.dataplane.fast_path;
+        ensure!(how == "on", "{}: {how}", node.name());
+    }
+    Ok("on, on every node; a transfer through a service takes it".to_owned())
+}
+
+pub(crate) fn commands(cluster: &KubeCluster) -> Result<String> {
+    let (kubectl, pods) = (cluster.kubectl(), workloads::wait(cluster)?);
+    let named = |begins: &str| {
+        let pod = pods.iter().find(|pod| pod.name.starts_with(begins));
+        pod.map(|pod| format!("default/{}", pod.name)).with_context(|| format!("no {begins}"))
+    };
+    let (peer, single) = (named("peer-")?, named("single-")?);
+    for (command, expected) in [
+        (&["test"][..], "3 agents answered"),
+        (&["flows", "--all", "default/"], &single),
+        (&["trace", &peer, &single, "8080"], &single),
+    ] {
+        let said = kubectl.weft(command)?;
+        ensure!(said.contains(expected), "{command:?}: {said}");
+    }
+    let report = kubectl.weft_command(&["report", "--all"])?.output()?;
+    ensure!(report.status.success() && report.stdout.starts_with(&[0x1f, 0x8b]), "{report:?}");
+
+    let mut ui = kubectl.weft_command(&["ui"])?.stdout(Stdio::piped()).process_group(0).spawn()?;
+    let page = ui.stdout.as_mut().context("no output").and_then(|out| fetch_page(cluster, out));
+    killpg(Pid::from_raw(ui.id().cast_signed()), Signal::SIGTERM)?;
+    ui.wait()?;
+    let page = page?;
+    ensure!(page.starts_with("HTTP/1.1 200") && page.contains("<title>"), "{page}");
+    Ok(format!("test, flows, trace, a report of {} kB, the page", report.stdout.len() / 1000))
+}
+
+/// From the address that `kubectl weft ui` prints.
+fn fetch_page(cluster: &KubeCluster, printed: &mut ChildStdout) -> Result<String> {
+    let mut url = String::new();
+    BufReader::new(printed).read_line(&mut url)?;
+    let parts = url.trim().strip_prefix("http://").and_then(|rest| rest.split_once('/'));
+    let (host, path) = parts.with_context(|| format!("no address: {url}"))?;
+    let connect = || TcpStream::connect(host);
+    let mut stream =
+        cluster.kubectl().netns().map_or_else(|| Ok(connect()), |it| it.run(connect))??;
+    stream.set_read_timeout(Some(PATIENCE))?;
+    write!(stream, "GET /{path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n")?;
+    let mut page = String::new();
+    stream.read_to_string(&mut page)?;
+    Ok(page)
+}
