@@ -221,6 +221,12 @@ impl Run {
         lock(&self.tallies).get(&of.ip()).cloned().unwrap_or_default()
     }
 
+    /// The round trip to the node that is slowest to answer.
+    fn slowest(&self) -> Duration {
+        let micros = lock(&self.tallies).values().filter_map(|tally| tally.rtt_us).max();
+        Duration::from_micros(micros.unwrap_or(0).into())
+    }
+
     /// Probes the paths to all `peers` but this node. A full-size probe has the smaller of the two MTUs.
     pub(super) async fn probe(&self, peers: &[(SocketAddr, u32)], mtu: u32) -> Vec<Path> {
         let other = |at: SocketAddr| self.socket(at).is_some_and(|(own, _)| own.ip() != at.ip());
@@ -234,6 +240,8 @@ impl Run {
         for (budget, least, patience) in [first, (SECOND_PASS, 2, PATIENCE[1])] {
             let Some(rounds) = budget.checked_div(open.len()) else { break };
             self.search(&open).await;
+            // Where nodes are that busy, what is missing is late, and more probes would make it worse.
+            let rounds = if self.slowest() > PATIENCE[0] { 0 } else { rounds };
             for _ in 0..rounds.clamp(least, ROUNDS) {
                 for (to, full) in &open {
                     self.send(*to, Kind::Small, 0);
@@ -257,6 +265,7 @@ impl Run {
         let (mut seen, mut last) = (0, began);
         loop {
             tokio::time::sleep(LOOK).await;
+            let quiet = patience + 2 * self.slowest();
             let tallies = lock(&self.tallies);
             open.retain(|(to, _)| tallies.get(&to.ip()).is_some_and(|tally| !tally.is_whole()));
             let count = |it: &Tally| u64::from(it.answered.small) + u64::from(it.answered.large);
@@ -264,8 +273,6 @@ impl Run {
             if answers > seen {
                 (seen, last) = (answers, tokio::time::Instant::now());
             }
-            let slowest = tallies.values().filter_map(|tally| tally.rtt_us).max().unwrap_or(0);
-            let quiet = patience + 2 * Duration::from_micros(slowest.into());
             if open.is_empty() || last.elapsed() >= quiet || began.elapsed() >= LONGEST_WAIT {
                 return;
             }
@@ -321,6 +328,17 @@ mod tests {
         });
         let paths = runs.get(7).unwrap().probe(&peers, 100).await;
         assert_eq!(paths[0].sent.large as usize, ROUNDS);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn among_busy_nodes_a_silent_path_gets_few_probes() {
+        let (runs, silent) = (Runs::default(), UdpSocket::bind("127.0.0.2:0").await.unwrap());
+        runs.begin(7, &[[127, 0, 0, 1].into()]).unwrap();
+        let run = runs.get(7).unwrap();
+        let busy = Tally { rtt_us: Some(1_000_000), ..Tally::default() };
+        lock(&run.tallies).insert([127, 0, 0, 3].into(), busy);
+        let paths = run.probe(&[(silent.local_addr().unwrap(), 100)], 100).await;
+        assert_eq!(paths[0].sent.large, 3);
     }
 
     #[tokio::test(start_paused = true)]
