@@ -24,6 +24,8 @@ const UNUSED: usize = 4;
 const RECHECK: Duration = Duration::from_secs(2);
 /// The least that is waited for an answer.
 const TIMEOUT: Duration = Duration::from_millis(250);
+/// An answer that comes too late, but within this, shows a busy node and no loss.
+const LATEST: Duration = Duration::from_secs(5);
 /// Relays that are compared in a trial.
 const CANDIDATES: usize = 3;
 /// Trials at the same time.
@@ -71,11 +73,13 @@ struct Flight {
     sent: Duration,
     /// `None` in a trial, which counts its answers itself.
     deadline: Option<Duration>,
+    /// It was taken for lost.
+    overdue: bool,
 }
 
 #[derive(Debug, Default)]
 struct Peer {
-    /// Of the path in use.
+    /// Of the path in use: near the longest of late.
     rtt: Option<Duration>,
     /// Probes of that path; every second one is large.
     probes: u32,
@@ -210,13 +214,15 @@ impl Paths {
     ) {
         let probe = Probe { to, via, nonce: rng.next_u64(), large, trial: timeout.is_none() };
         let deadline = timeout.map(|timeout| now + timeout);
-        self.flights.insert(probe.nonce, Flight { probe, sent: now, deadline });
+        self.flights.insert(probe.nonce, Flight { probe, sent: now, deadline, overdue: false });
         self.outbox.push(probe);
     }
 
     /// An answer has come; false if nobody waits for it.
     pub fn answer(&mut self, now: Duration, nonce: u64) -> bool {
-        let Some(Flight { probe, sent, .. }) = self.flights.remove(&nonce) else { return false };
+        let Some(Flight { probe, sent, overdue, .. }) = self.flights.remove(&nonce) else {
+            return false;
+        };
         let (rtt, used) = (now.saturating_sub(sent), self.via(probe.to));
         if probe.trial {
             if let Some(trial) = self.trials.get_mut(&probe.to) {
@@ -224,9 +230,16 @@ impl Paths {
             }
             return true;
         }
+        if overdue && probe.via == used {
+            // A trial would make busy nodes busier, and so more answers late.
+            self.failing.remove(&probe.to);
+            if self.trials.get(&probe.to).is_some_and(|trial| !trial.is_returning()) {
+                self.end_trial(probe.to);
+            }
+        }
         let peer = self.peers.entry(probe.to).or_default();
         if probe.via == used {
-            peer.rtt = Some(rtt);
+            peer.rtt = Some(rtt.max(peer.rtt.unwrap_or_default() * 7 / 8));
             peer.answers_in_a_row = peer.answers_in_a_row.saturating_add(1);
             if peer.answers_in_a_row >= RECOVERED {
                 (peer.futile, peer.next_trial) = (0, Duration::ZERO);
@@ -286,9 +299,12 @@ impl Paths {
     }
 
     fn expire(&mut self, now: Duration) {
-        self.flights.retain(|_, Flight { probe, deadline, .. }| {
+        self.flights.retain(|_, Flight { probe, sent, deadline, overdue }| {
             if deadline.is_none_or(|deadline| now < deadline) {
                 return true;
+            }
+            if *overdue {
+                return false;
             }
             let peer = self.peers.entry(probe.to).or_default();
             if probe.via == self.detours.get(&probe.to).copied() {
@@ -296,10 +312,11 @@ impl Paths {
                 if now >= peer.next_trial && !self.trials.contains_key(&probe.to) {
                     self.failing.insert(probe.to);
                 }
+                (*overdue, *deadline) = (true, Some(*sent + LATEST));
             } else if probe.via.is_none() {
                 peer.direct.answers_since = None;
             }
-            false
+            *overdue
         });
     }
 
@@ -377,6 +394,10 @@ impl Paths {
                 }
             }
         }
+        self.end_trial(node);
+    }
+
+    fn end_trial(&mut self, node: NodeId) {
         self.trials.remove(&node);
         self.flights.retain(|_, flight| flight.probe.to != node);
     }

@@ -317,6 +317,20 @@ fn a_slow_tunnel_is_no_broken_one() {
     assert_eq!(world.changes, 0);
 }
 
+/// As when many virtual machines share a host.
+#[test]
+fn nodes_that_are_busy_now_and_then_get_few_more_probes() {
+    let mut world = World::new(20, 1);
+    let calm = world.rate(secs(4));
+    let mut rate = 0.0;
+    for second in 0..60 {
+        let fault = Fault::Slow(Duration::from_millis(if second % 4 == 0 { 160 } else { 0 }));
+        (0..20).for_each(|a| (0..a).for_each(|b| world.break_both(a, b, fault)));
+        rate += world.rate(secs(1)) / 60.0;
+    }
+    assert!(rate < calm * 1.5 && world.changes == 0, "{rate} probes a second, instead of {calm}");
+}
+
 #[test]
 fn detours_end_with_the_membership_of_either_node() {
     let mut paths = Paths::new([(id(1), id(2)), (id(3), id(4)), (id(5), id(6))].into());

@@ -16,6 +16,7 @@ use weft_netlink::socket::{Refused, Requests};
 use weft_proto::Family;
 use weft_proto::names::{NFT_TABLE, PROBE_PRIORITY};
 
+use super::relay::RELAYED;
 use super::ruleset::{Add, SetSpec, set};
 
 /// How long an address stays in a set.
@@ -47,8 +48,9 @@ pub(super) fn rules(vxlan_port: u16, underlay: &[IpAddr], add: &mut Add<'_>) {
     for family in families(underlay) {
         let (sent, received) = sets(family);
         let tunnel = || Rule::default().dport(vxlan_port, vxlan_port).family(family).l4proto(UDP);
-        // Probes would keep each other going.
-        let leaving = tunnel().not_priority(PROBE_PRIORITY).load_address(false, family, REG);
+        // Probes would keep each other going, also those of others that this node relays.
+        let leaving = tunnel().not_priority(PROBE_PRIORITY).lacks_mark(RELAYED);
+        let leaving = leaving.load_address(false, family, REG);
         add("local", leaving.add_to(sent, REG));
         add("arriving", tunnel().load_address(true, family, REG).add_to(received, REG));
     }
@@ -57,7 +59,7 @@ pub(super) fn rules(vxlan_port: u16, underlay: &[IpAddr], add: &mut Add<'_>) {
 /// The other ends of the tunnels that were used within the last second.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// Packets other than probes went there.
+    /// Packets other than probes and relayed ones went there.
     pub sent: BTreeSet<IpAddr>,
     /// Any packet came from there. Not read while nothing is sent.
     pub received: BTreeSet<IpAddr>,
