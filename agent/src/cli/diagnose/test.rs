@@ -19,6 +19,8 @@ use crate::diagnose::{Reply, Request, Unanswered};
 
 /// For the first step: a node that needs longer takes no part.
 const BEGIN: Duration = Duration::from_millis(1800);
+/// And more for each node, since the agent that is asked connects to all.
+const BEGIN_EACH: Duration = Duration::from_millis(30);
 /// For the others. The second takes two seconds where something is lost.
 const STEP: Duration = Duration::from_secs(6);
 
@@ -97,7 +99,8 @@ pub(super) fn perform(client: &Client, nodes: &[String], mut test: Test) -> anyh
     );
     let run = rand::random();
     test.plan.run = run;
-    for reply in order(client, nodes, &Request::TestBegin(run), BEGIN)? {
+    let begin = BEGIN + BEGIN_EACH * u32::try_from(size)?;
+    for reply in order(client, nodes, &Request::TestBegin(run), begin)? {
         let (station, (sent, arrivals)) = (read(&reply), Default::default());
         test.nodes.push(Node { name: reply.node, overlay: reply.overlay, station, sent, arrivals });
     }
