@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use nix::libc::{AF_UNSPEC, NETLINK_NETFILTER};
 use weft_dataplane::FlowBytes;
-use weft_netlink::codec::{attr, attrs, be32, be64, ip};
+use weft_netlink::codec::{attr, attrs, be16, be32, be64, ip};
 use weft_netlink::conntrack::GET;
 use weft_netlink::nft::batch::header;
 use weft_netlink::socket::{Refused, Requests};
@@ -112,8 +112,7 @@ fn address(tuple: &[u8], kinds: [u16; 2]) -> Option<IpAddr> {
 }
 
 fn port(tuple: &[u8], kind: u16) -> u16 {
-    let bytes = attr(tuple, CTA_TUPLE_PROTO).and_then(|ports| attr(ports, kind)?.try_into().ok());
-    bytes.map_or(0, u16::from_be_bytes)
+    attr(tuple, CTA_TUPLE_PROTO).and_then(|ports| be16(attr(ports, kind)?)).unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use super::netlink::Kernel;
 use super::tunnels::{TUNNELS, is_tunnel};
 use crate::addresses;
 use weft_netlink::codec::{
-    AF_BRIDGE, AF_INET, AF_INET6, Writer, attr, attrs, ip, text, u16_at, u32_at,
+    AF_BRIDGE, AF_INET, AF_INET6, Writer, attr, attrs, be16, ip, text, u16_at, u32_at,
 };
 use weft_netlink::devconf::{self, Conf, IFLA_AF_SPEC};
 use weft_netlink::lists::joined;
@@ -140,10 +140,6 @@ fn vxlan(data: &[u8]) -> Kind {
     let ours = external || attr(data, 1).and_then(|id| u32_at(id, 0)) == Some(VNI);
     let port = attr(data, 15).and_then(be16).filter(|_| ours);
     Kind::Vxlan { port: port.unwrap_or_default(), external }
-}
-
-fn be16(bytes: &[u8]) -> Option<u16> {
-    Some(u16::from_be_bytes(bytes.get(..2)?.try_into().ok()?))
 }
 
 fn neighbours(

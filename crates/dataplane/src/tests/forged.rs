@@ -14,12 +14,8 @@ use crate::DataplaneConfig;
 use weft_proto::settings::EncryptionMode;
 use weft_testkit::{Ns, eventually};
 
-/// RFC 1071.
 fn checksum(bytes: &[u8]) -> [u8; 2] {
-    let words = bytes.chunks(2).map(|word| u32::from(word[0]) << 8 | u32::from(word[1]));
-    let sum: u32 = words.sum();
-    let folded = (sum & 0xffff) + (sum >> 16);
-    (!u16::try_from((folded & 0xffff) + (folded >> 16)).unwrap()).to_be_bytes()
+    weft_proto::checksum::checksum(&[bytes]).to_be_bytes()
 }
 
 /// A frame with a UDP datagram for port 4000.
