@@ -242,9 +242,13 @@ impl Run {
             self.search(&open).await;
             // Where nodes are that busy, what is missing is late, and more probes would make it worse.
             let rounds = if self.slowest() > PATIENCE[0] { 0 } else { rounds };
-            for _ in 0..rounds.clamp(least, ROUNDS) {
+            let rounds = rounds.clamp(least, ROUNDS);
+            for _ in 0..rounds {
                 for (to, full) in &open {
-                    self.send(*to, Kind::Small, 0);
+                    // Where one probe has to do: a path that carries a large one carries small ones.
+                    if rounds > 1 {
+                        self.send(*to, Kind::Small, 0);
+                    }
                     self.send(*to, Kind::Large, *full);
                 }
                 tokio::time::sleep(PAUSE).await;
@@ -328,6 +332,21 @@ mod tests {
         });
         let paths = runs.get(7).unwrap().probe(&peers, 100).await;
         assert_eq!(paths[0].sent.large as usize, ROUNDS);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn in_a_large_cluster_only_paths_that_lose_a_probe_get_small_ones() {
+        let runs = Runs::default();
+        runs.begin(7, &[[127, 0, 0, 1].into()]).unwrap();
+        let others: Vec<Runs> = (0..70).map(|_| Runs::default()).collect();
+        let begin = |(other, last): (&Runs, u8)| other.begin(7, &[[127, 0, 1, last].into()]);
+        let mut peers: Vec<_> =
+            others.iter().zip(1..).map(|it| (begin(it).unwrap()[0], 100)).collect();
+        let silent = UdpSocket::bind("127.0.0.2:0").await.unwrap();
+        peers.push((silent.local_addr().unwrap(), 100));
+        let paths = runs.get(7).unwrap().probe(&peers, 100).await;
+        let small: Vec<u32> = paths.iter().map(|path| path.sent.small).collect();
+        assert!(small[..70] == [0; 70] && small[70] >= 2, "{small:?}");
     }
 
     #[tokio::test(start_paused = true)]
