@@ -79,8 +79,14 @@ fi
 
 for triple in "${triples[@]}"; do
     built=target/$triple/$profile
-    cargo build --locked --profile "$profile" --target "$triple" "${flags[@]}" \
-        "${packages[@]}" --bin agent
+    how=(build) link=()
+    # Folding identical functions saves 0.2 MB. It needs lld, which Rust uses there since 1.90.
+    if [ "$profile $triple $here" = "dist x86_64-unknown-linux-gnu x86_64-unknown-linux-gnu" ] &&
+        [ "$(rustc -V | cut -d. -f2)" -ge 90 ]; then
+        how=(rustc) link=(-- "-Clink-arg=-Wl,--icf=all")
+    fi
+    cargo "${how[@]}" --locked --profile "$profile" --target "$triple" "${flags[@]}" \
+        "${packages[@]}" --bin agent "${link[@]}"
     CARGO_BUILD_TARGET=$triple bash cni-shim/build.sh "$profile" "$built/weft" "${flags[@]}"
     [ "$triple" != "$here" ] || "$built/agent" --version
     args+=(--bin-dir "$built")
