@@ -497,12 +497,14 @@ fn for_an_agent_without_the_right_the_plugin_loads_the_programs() -> Result {
     Ok(())
 }
 
-/// The package's unit gives it that; the kernel is stricter with programs of who is not all-powerful.
+/// Without `PERFMON` the kernel is stricter with programs: Linux 6.1 refuses ours, and the plugin
+/// loads them instead.
 #[test]
-fn cap_bpf_is_enough_to_load_them() -> Result {
+fn an_agent_with_the_capabilities_loads_them_itself() -> Result {
     let mut cluster =
         Cluster::builder().nodes(1).range("10.32.0.0/12,fd00:10::/48").stopped().start()?;
-    start_without(&mut cluster, "-sys_admin,-perfmon")?;
+    let is_new = weft_host::linux::version() >= [7, 0, 0];
+    start_without(&mut cluster, if is_new { "-sys_admin,-perfmon" } else { "-sys_admin" })?;
     wait_status(cluster.node(1), "on")?;
     let filters = || cluster.node(1).exec(&["tc", "filter", "show", "dev", "weft-vx", "egress"]);
     wait_until("those for IPv6", PATIENCE, || Ok(filters()?.contains("ipv6"))).map(drop)
