@@ -2,7 +2,8 @@
 
 use super::expr::{BASE_TRANSPORT, GTE, REG, Rule};
 
-const CT_STATUS: u32 = 2;
+pub(super) const CT_STATE: u32 = 0;
+pub(super) const CT_STATUS: u32 = 2;
 const CT_MARK: u32 = 3;
 const CT_PACKETS: u32 = 14;
 
@@ -13,7 +14,8 @@ const TRANSLATED: u32 = 1 << 4 | 1 << 5;
 const SPECIAL: u32 = 1 << 6 | 1 << 9 | 1 << 11 | 1 << 12 | 1 << 13 | 1 << 14 | 1 << 15;
 
 impl Rule {
-    fn connection(self, key: u32) -> Self {
+    /// Loads this field of the connection.
+    pub(super) fn connection(self, key: u32) -> Self {
         self.expr("ct", |w| {
             w.attr_be32(1, REG);
             w.attr_be32(2, key);
@@ -22,15 +24,7 @@ impl Rule {
 
     /// The connection has had at least so many packets, in both directions together.
     pub fn connection_packets(self, least: u64) -> Self {
-        self.connection(CT_PACKETS)
-            .expr("byteorder", |w| {
-                w.attr_be32(1, REG);
-                w.attr_be32(2, REG);
-                w.attr_be32(3, 1); // host to network
-                w.attr_be32(4, 8);
-                w.attr_be32(5, 8);
-            })
-            .compare(REG, GTE, &least.to_be_bytes())
+        self.connection(CT_PACKETS).network_order(8).compare(REG, GTE, &least.to_be_bytes())
     }
 
     /// The connection has been answered, and nothing reads along with it or changes its packets: but

@@ -15,6 +15,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use weft_proto::Family;
 
+use super::connection::CT_STATE;
 use super::fib;
 use crate::codec::Writer;
 
@@ -99,6 +100,18 @@ impl Rule {
             w.attr_be32(1, reg);
             w.attr_be32(2, how);
             w.nest(3, |w| w.attr(1, value));
+        })
+    }
+
+    /// Turns the number of so many bytes that was loaded from the host's order into the network's.
+    pub(super) fn network_order(self, bytes: u32) -> Self {
+        const HOST_TO_NETWORK: u32 = 1;
+        self.expr("byteorder", |w| {
+            w.attr_be32(1, REG);
+            w.attr_be32(2, REG);
+            w.attr_be32(3, HOST_TO_NETWORK);
+            w.attr_be32(4, bytes);
+            w.attr_be32(5, bytes);
         })
     }
 
@@ -415,12 +428,7 @@ impl Rule {
 
     /// In one of these states.
     fn ct_state(self, states: u32) -> Self {
-        self.expr("ct", |w| {
-            w.attr_be32(1, REG);
-            w.attr_be32(2, 0); // state
-        })
-        .mask(REG, &states.to_ne_bytes())
-        .differs(REG, &[0; 4])
+        self.connection(CT_STATE).mask(REG, &states.to_ne_bytes()).differs(REG, &[0; 4])
     }
 
     /// The packet's mark has one of these bits.
@@ -512,13 +520,7 @@ impl Rule {
             w.attr_be32(1, REG);
             w.attr_be32(2, 3); // tcpmss
         })
-        .expr("byteorder", |w| {
-            w.attr_be32(1, REG);
-            w.attr_be32(2, REG);
-            w.attr_be32(3, 1); // host to network
-            w.attr_be32(4, 2);
-            w.attr_be32(5, 2);
-        })
+        .network_order(2)
         .expr("exthdr", |w| {
             w.attr_be32(7, REG);
             w.attr_u8(2, 2); // option "maximum segment size"

@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 
 use weft_proto::Family;
 
+use super::connection::CT_STATUS;
 use super::expr::{REG, Rule};
 
 const RANDOM_FULLY: u32 = 1 << 4;
@@ -21,12 +22,7 @@ impl Rule {
     /// The connection's destination was rewritten.
     pub fn was_dnat(self) -> Self {
         const DST_NAT: u32 = 1 << 5;
-        self.expr("ct", |w| {
-            w.attr_be32(1, REG);
-            w.attr_be32(2, 2); // status
-        })
-        .mask(REG, &DST_NAT.to_ne_bytes())
-        .differs(REG, &[0; 4])
+        self.connection(CT_STATUS).mask(REG, &DST_NAT.to_ne_bytes()).differs(REG, &[0; 4])
     }
 
     /// The destination becomes the address and port in these registers.
