@@ -22,8 +22,8 @@ use super::wire::Message;
 use crate::daemon::App;
 use crate::nodes::probe::{Echo, udp_payload};
 
-/// Answers to one node within a second: in a trial it asks twenty times on each of five paths.
-const ANSWERS: u32 = 128;
+/// Answers to one node within a second: a trial takes up to 142.
+const ANSWERS: u32 = 256;
 
 /// What the task shares with the socket of probes and with the mesh.
 pub(crate) struct Detouring {
@@ -104,13 +104,16 @@ pub(crate) fn receive(app: &App, source: SocketAddr, message: Message<'_>) -> bo
     match message {
         // Without an answer nobody takes a detour to a node that would not take one back.
         Message::Request { via: Some(_), .. } if !app.takes_detours() => false,
-        Message::Request { from, via, nonce, trial } => {
+        Message::Request { from, via, nonce, trial, lossy } => {
             if !is_from(from) || !state.echo.allows(now, source, ledger.ranges()) {
                 return false;
             }
             state.send(from, via, Message::Answer(nonce), false);
             if trial && via.is_some() {
                 state.paths.suspect(from, via);
+                if lossy {
+                    state.paths.join_trial(now, from);
+                }
                 shared.changed.notify_one();
             }
             true
@@ -189,9 +192,9 @@ fn step(app: &App) -> (Option<Duration>, BTreeMap<NodeId, NodeId>) {
     let mut state = lock(&app.overlay.detouring.state);
     let State { paths, directory, .. } = &mut *state;
     let probes = paths.step(app.life.started.elapsed(), directory, &mut rand::rng());
-    for Probe { to, via, nonce, large, trial } in probes {
+    for Probe { to, via, nonce, large, trial, lossy } in probes {
         state.sent += 1;
-        state.send(to, via, Message::Request { from: app.me, via, nonce, trial }, large);
+        state.send(to, via, Message::Request { from: app.me, via, nonce, trial, lossy }, large);
     }
     (state.paths.next_step(), state.paths.detours().clone())
 }

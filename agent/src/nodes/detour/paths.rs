@@ -15,13 +15,13 @@ use super::trial::{Outcome, PATIENCE, Trial, Via};
 
 /// Between two rounds of probes on paths that carry packets.
 pub const ROUND: Duration = Duration::from_millis(500);
-/// So many of those paths are probed in a round, in turn.
-const BUSY: usize = 8;
-/// And so many suspects, at once.
-const SUSPECTS: usize = 32;
-/// And so many direct paths that are not in use, each at most once in [`RECHECK`].
-const UNUSED: usize = 4;
+/// Most probes of a round, however many paths there are or fail. Paths take turns.
+const BUDGET: usize = 8;
+/// So many of them may go to direct paths that are not in use, each at most once in [`RECHECK`].
+const UNUSED: usize = 3;
 const RECHECK: Duration = Duration::from_secs(2);
+/// Suspects that are probed besides, at once.
+const SUSPECTS: usize = 32;
 /// The least that is waited for an answer.
 const TIMEOUT: Duration = Duration::from_millis(250);
 /// An answer that comes too late, but within this, shows a busy node and no loss.
@@ -65,6 +65,8 @@ pub struct Probe {
     pub large: bool,
     /// It is part of a trial: the peer should look at its own path to this node.
     pub trial: bool,
+    /// That trial has found the direct path to lose packets.
+    pub lossy: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -154,6 +156,15 @@ impl Paths {
         }
     }
 
+    /// A peer has found the direct path to lose packets. Probes go both ways, so this node would find
+    /// the same, but chance could keep it waiting for seconds.
+    pub fn join_trial(&mut self, now: Duration, node: NodeId) {
+        let pauses = now < self.peers.entry(node).or_default().next_trial;
+        if self.via(node).is_none() && !pauses && !self.trials.contains_key(&node) {
+            self.failing.insert(node);
+        }
+    }
+
     /// To be called every [`ROUND`] while some peers are `busy`: packets were sent to them. Else once a
     /// second will do.
     pub fn round(
@@ -169,30 +180,36 @@ impl Paths {
         let after = |turn: Option<NodeId>| {
             (turn.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)
         };
-        let next = busy.range(after(self.turns[0])).chain(busy).take(busy.len());
-        for node in next.copied().filter(living).take(BUSY) {
-            self.turns[0] = Some(node);
-            let large = self.peers.entry(node).or_default().probes.is_multiple_of(2);
-            self.probe_path_in_use(now, node, large, rng);
-        }
         let due = |node: &NodeId| {
             let probed = self.peers.get(node).and_then(|peer| peer.direct.probed);
             probed.is_none_or(|at| now >= at + RECHECK - ROUND / 2)
         };
         let next = self.detours.range(after(self.turns[1])).chain(&self.detours);
         let next = next.take(self.detours.len()).map(|(node, _)| *node);
-        for node in next.filter(living).filter(due).take(UNUSED).collect::<Vec<_>>() {
+        let unused: Vec<_> = next.filter(living).filter(due).take(UNUSED).collect();
+        let budget = BUDGET - unused.len();
+        for node in unused {
             self.turns[1] = Some(node);
             self.peers.entry(node).or_default().direct.probed = Some(now);
             self.send(now, (node, None), false, Some(PATIENCE), rng);
         }
+        let next = busy.range(after(self.turns[0])).chain(busy).take(busy.len());
+        // Each probe is one more chance to notice a path that loses only some packets.
+        let twice = 2 * busy.len() <= budget;
+        for node in next.copied().filter(living).take(budget) {
+            self.turns[0] = Some(node);
+            let large = self.peers.entry(node).or_default().probes.is_multiple_of(2);
+            let sizes: &[bool] = if twice { &[true, false] } else { &[large] };
+            self.probe_path_in_use(now, node, sizes, rng);
+        }
     }
 
+    /// `sizes`: of each probe, whether it is large.
     fn probe_path_in_use(
         &mut self,
         now: Duration,
         node: NodeId,
-        large: bool,
+        sizes: &[bool],
         rng: &mut dyn RngCore,
     ) {
         let peer = self.peers.entry(node).or_default();
@@ -201,7 +218,9 @@ impl Paths {
         }
         (peer.probes, peer.probed) = (peer.probes.wrapping_add(1), Some(now));
         let timeout = (4 * peer.rtt.unwrap_or_default()).clamp(TIMEOUT, PATIENCE);
-        self.send(now, (node, self.via(node)), large, Some(timeout), rng);
+        for large in sizes {
+            self.send(now, (node, self.via(node)), *large, Some(timeout), rng);
+        }
     }
 
     fn send(
@@ -212,7 +231,9 @@ impl Paths {
         timeout: Option<Duration>,
         rng: &mut dyn RngCore,
     ) {
-        let probe = Probe { to, via, nonce: rng.next_u64(), large, trial: timeout.is_none() };
+        let lossy = self.trials.get(&to).is_some_and(Trial::doubts_direct);
+        let probe =
+            Probe { to, via, nonce: rng.next_u64(), large, trial: timeout.is_none(), lossy };
         let deadline = timeout.map(|timeout| now + timeout);
         self.flights.insert(probe.nonce, Flight { probe, sent: now, deadline, overdue: false });
         self.outbox.push(probe);
@@ -276,7 +297,7 @@ impl Paths {
             let pauses = self.peers.get(&node).is_some_and(|peer| now < peer.next_trial);
             if members.is_alive(node) && !pauses && !self.failing.contains(&node) {
                 let before = self.outbox.len();
-                self.probe_path_in_use(now, node, true, rng);
+                self.probe_path_in_use(now, node, &[true], rng);
                 self.suspects_probed += self.outbox.len() - before;
             }
         }

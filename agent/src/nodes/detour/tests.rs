@@ -46,6 +46,7 @@ impl Members for All {
 
 struct World {
     now: Duration,
+    tick: Duration,
     nodes: Vec<Paths>,
     /// To whom each node has traffic.
     busy: Vec<BTreeSet<NodeId>>,
@@ -64,6 +65,7 @@ impl World {
         let others = |me| (0..nodes).filter(|n| *n != me).map(id).collect();
         Self {
             now: Duration::ZERO,
+            tick: TICK,
             nodes: (0..nodes).map(|_| Paths::default()).collect(),
             busy: (0..nodes).map(others).collect(),
             faults: BTreeMap::new(),
@@ -122,7 +124,7 @@ impl World {
     }
 
     fn tick(&mut self) {
-        self.now += TICK;
+        self.now += self.tick;
         while let Some((_, node, nonce)) =
             self.answers.first().copied().filter(|it| it.0 <= self.now)
         {
@@ -162,6 +164,9 @@ impl World {
         let Some(there) = arrived.filter(|_| !self.stopped.contains(&to)) else { return };
         if probe.trial && probe.via.is_some() {
             self.nodes[to].suspect(id(me), probe.via);
+            if probe.lossy {
+                self.nodes[to].join_trial(self.now, id(me));
+            }
         }
         if let Some(back) = self.carry(to, probe.via, me, false) {
             self.answers.insert((self.now + there + back, me, probe.nonce));
@@ -191,7 +196,7 @@ fn any_one_or_two_tunnels_of_five_nodes_may_fail() {
         .enumerate()
         .flat_map(|(at, one)| pairs[..=at].iter().map(move |other| [*one, *other]));
     for (seed, tunnels) in choices.enumerate() {
-        for (fault, time) in [(Fault::Cut, 2), (Fault::Narrow, 3), (Fault::Loses(0.3), 30)] {
+        for (fault, time) in [(Fault::Cut, 2), (Fault::Narrow, 2), (Fault::Loses(0.3), 6)] {
             for both in [false, true] {
                 let what = format!("{tunnels:?} {fault:?} both: {both}");
                 let mut world = World::new(5, seed as u64);
@@ -208,6 +213,26 @@ fn any_one_or_two_tunnels_of_five_nodes_may_fail() {
             }
         }
     }
+}
+
+/// Loss is a matter of chance, and so is when it is noticed.
+#[test]
+fn a_tunnel_that_loses_three_packets_in_ten_is_left_within_three_seconds() {
+    let run = |seed: u32| {
+        let mut world = World::new(5, seed.into());
+        world.run(secs(1) + TICK * (seed % 20));
+        world.tick = Duration::from_millis(5);
+        world.faults.insert((seed as usize % 4, 4), Fault::Loses(0.3));
+        let start = world.now;
+        while world.failing() > 0 && world.now < start + secs(10) {
+            world.tick();
+        }
+        world.now - start
+    };
+    let mut times: Vec<_> = (0..1000).map(run).collect();
+    times.sort();
+    println!("median {:?}, 99 in 100 {:?}, longest {:?}", times[500], times[989], times[999]);
+    assert!(times[989] <= secs(3) && times[999] < secs(6));
 }
 
 #[test]
@@ -230,13 +255,16 @@ fn two_hundred_nodes_do_without_a_fifth_of_their_tunnels() {
     world.changes = 0;
     let after = world.rate(secs(5));
     println!("probes of a node in a second: {before:.1} before, {after:.1} after");
-    assert!(after <= before + 8.0, "{after}");
+    assert!(after <= before, "{after}");
     assert_eq!((world.changes, world.detours()), (0, world.faults.len()));
     let busiest = |node: &Paths| {
         let load = |relay| node.detours().values().filter(|it| *it == relay).count();
         node.detours().values().map(load).max()
     };
     assert!(world.nodes.iter().filter_map(busiest).all(|load| load <= 8), "relays share the work");
+    world.faults.clear();
+    world.run(secs(45));
+    assert_eq!(world.detours(), 0);
 }
 
 #[test]
@@ -313,7 +341,7 @@ fn a_slow_tunnel_is_no_broken_one() {
     let mut world = World::new(3, 1);
     world.break_both(0, 1, Fault::Slow(Duration::from_millis(200)));
     world.run(secs(10));
-    assert!(world.rate(secs(60)) <= 4.0);
+    assert!(world.rate(secs(60)) <= 8.0);
     assert_eq!(world.changes, 0);
 }
 

@@ -11,14 +11,16 @@ use weft_proto::id::NodeId;
 pub type Via = Option<NodeId>;
 
 /// Between two rounds of probes.
-const PACE: Duration = Duration::from_millis(50);
+const PACE: Duration = Duration::from_millis(15);
 /// Rounds after which a path that is dead, or dead for large packets, is left.
-const SHORT: u32 = 10;
+const SHORT: u32 = 14;
 /// Rounds to judge a path that loses some packets, or to return to the direct one.
-const LONG: u32 = 40;
-/// Losses in a long trial for which a path is left. One that loses three in ten has them 19 times in
-/// 20. Where all paths are equally bad, one of 500 trials at most ends with a change.
+const LONG: u32 = 50;
+/// Losses in a long trial for which a path is left. One that loses three in ten has them 99 times in
+/// 100. Where all paths are equally bad, one of 500 trials at most ends with a change.
 const LOSSY: u32 = 8;
+/// The least that is waited for the last answers where round trips are known.
+const GRACE: Duration = Duration::from_millis(60);
 /// No answer is waited for longer than this.
 pub(super) const PATIENCE: Duration = Duration::from_millis(1500);
 
@@ -54,10 +56,11 @@ pub(super) struct Trial {
     paths: Vec<Tally>,
     returning: bool,
     sent: u32,
+    last_sent: Duration,
     rounds: u32,
     /// When the next round is sent, or the answers are counted.
     pub(super) due: Duration,
-    /// The least that is waited for the last answers.
+    /// The least that is waited for the last answers where round trips are unknown.
     patience: Duration,
 }
 
@@ -66,7 +69,7 @@ impl Trial {
     pub(super) fn of_others(now: Duration, used: Via, others: &[Via], patience: Duration) -> Self {
         let tally = |via: &Via| Tally { via: *via, ..Tally::default() };
         let paths = [used].iter().chain(others).map(tally).collect();
-        Self { paths, returning: false, sent: 0, rounds: SHORT, due: now, patience }
+        Self { paths, returning: false, sent: 0, last_sent: now, rounds: SHORT, due: now, patience }
     }
 
     /// Is the direct path well again?
@@ -79,6 +82,11 @@ impl Trial {
         self.returning
     }
 
+    /// The direct path is in use, and has lost probes of this trial as well.
+    pub(super) fn doubts_direct(&self) -> bool {
+        !self.returning && self.rounds == LONG && self.paths[0].via.is_none()
+    }
+
     /// Some round is still to be sent.
     pub(super) fn is_sending(&self) -> bool {
         self.sent < self.rounds
@@ -86,9 +94,12 @@ impl Trial {
 
     /// The paths of the next round, and whether its probes are large.
     pub(super) fn round(&mut self, now: Duration) -> (Vec<Via>, bool) {
-        self.sent += 1;
+        (self.sent, self.last_sent) = (self.sent + 1, now);
         let slowest = self.paths.iter().filter_map(Tally::rtt).max().unwrap_or_default();
-        let last = self.patience.max(2 * slowest).min(PATIENCE);
+        let has_answered = |paths: &[Tally]| paths.iter().any(|path| path.large_answers > 0);
+        let (used, others) = self.paths.split_at(1);
+        let least = if has_answered(used) && has_answered(others) { GRACE } else { self.patience };
+        let last = least.max(2 * slowest).min(PATIENCE);
         self.due = now + if self.is_sending() { PACE } else { last };
         (self.paths.iter().map(|path| path.via).collect(), self.sent % 2 == 1)
     }
@@ -98,6 +109,10 @@ impl Trial {
             path.answers += 1;
             path.large_answers += u32::from(large);
             path.time += rtt;
+        }
+        if !self.is_sending() {
+            // On a long path even the first answer comes after the last probe.
+            self.due = self.due.max(self.last_sent + PATIENCE.min(2 * rtt));
         }
     }
 
@@ -122,7 +137,7 @@ impl Trial {
             _ if self.returning => (lost(used) == 0).then_some(None),
             Some(best) if used.large_answers == 0 => return Some(Outcome::Take(best.via)),
             Some(best) => {
-                let enough = if self.rounds == SHORT { 2 } else { LOSSY };
+                let enough = if self.rounds == SHORT { 1 } else { LOSSY };
                 (lost(used) >= enough).then_some(best.via)
             }
             // A direct path that loses some packets is better than a detour that loses all.
@@ -138,7 +153,9 @@ impl Trial {
         match better {
             None => Some(Outcome::Stay),
             Some(via) if self.rounds == LONG => Some(Outcome::Take(via)),
-            Some(_) => {
+            Some(via) => {
+                let used = used.via;
+                self.paths.retain(|path| [used, via].contains(&path.via));
                 self.rounds = LONG;
                 None
             }

@@ -32,6 +32,8 @@ pub enum Message<'a> {
         nonce: u64,
         /// The asker compares paths, because one has failed.
         trial: bool,
+        /// It has found the direct one to lose packets.
+        lossy: bool,
     },
     /// With the nonce of the request.
     Answer(u64),
@@ -50,8 +52,8 @@ impl<'a> Message<'a> {
     /// The bytes. A request may be padded.
     pub fn encode(self) -> Vec<u8> {
         match self {
-            Self::Request { from, via, nonce, trial } => {
-                let flags = u8::from(trial) | u8::from(via.is_some()) << 1;
+            Self::Request { from, via, nonce, trial, lossy } => {
+                let flags = u8::from(trial) | u8::from(via.is_some()) << 1 | u8::from(lossy) << 2;
                 let relay = via.unwrap_or_default();
                 [&START[..], &[REQUEST, flags], &from.0, &relay.0, &nonce.to_be_bytes()].concat()
             }
@@ -72,7 +74,8 @@ impl<'a> Message<'a> {
                 let (from, rest) = node(rest)?;
                 let (relay, rest) = node(rest)?;
                 let via = (flags & 2 != 0).then_some(relay);
-                Some(Self::Request { from, via, nonce: nonce(rest)?, trial: flags & 1 != 0 })
+                let (trial, lossy) = (flags & 1 != 0, flags & 4 != 0);
+                Some(Self::Request { from, via, nonce: nonce(rest)?, trial, lossy })
             }
             [ANSWER, rest @ ..] => nonce(rest).map(Self::Answer),
             [MESH, flags, rest @ ..] => {
@@ -144,8 +147,14 @@ mod tests {
     #[test]
     fn messages_are_read_back_and_no_part_of_a_header_is() {
         for message in [
-            Message::Request { from: ONE, via: None, nonce: 7, trial: true },
-            Message::Request { from: ONE, via: Some(TWO), nonce: u64::MAX, trial: false },
+            Message::Request { from: ONE, via: None, nonce: 7, trial: true, lossy: false },
+            Message::Request {
+                from: ONE,
+                via: Some(TWO),
+                nonce: u64::MAX,
+                trial: false,
+                lossy: true,
+            },
             Message::Answer(9),
             Message::Mesh { from: TWO, ipv6: true, packet: b"" },
         ] {
@@ -159,7 +168,9 @@ mod tests {
 
     #[test]
     fn the_bytes_of_a_request_are_frozen() {
-        let bytes = Message::Request { from: ONE, via: Some(TWO), nonce: 7, trial: true }.encode();
+        let bytes =
+            Message::Request { from: ONE, via: Some(TWO), nonce: 7, trial: true, lossy: false }
+                .encode();
         assert_eq!(
             bytes,
             [&b"WP\x01\x03\x03"[..], &[1; 16], &[2; 16], &7_u64.to_be_bytes()].concat()

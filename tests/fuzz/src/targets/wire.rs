@@ -97,7 +97,8 @@ pub(super) fn message(bytes: &[u8]) {
 
 pub(super) fn probes() -> Vec<Vec<u8>> {
     let from = weft_proto::id::NodeId([1; 16]);
-    let request = detour::Message::Request { from, via: Some(from), nonce: 7, trial: true };
+    let request =
+        detour::Message::Request { from, via: Some(from), nonce: 7, trial: true, lossy: false };
     let mesh = detour::Message::Mesh { from, ipv6: false, packet: b"quic" };
     vec![
         Packet::Request(7).encode(64),
