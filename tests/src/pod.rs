@@ -101,3 +101,15 @@ pub fn wait_all_reach(pods: &[Pod], patience: Duration) -> Result<Duration> {
     }
     Ok(start.elapsed())
 }
+
+/// Until each of `from` reaches each of `to`. All try from the start, as in a cluster at work.
+pub fn wait_reach_at_once(from: &[&Pod], to: &[&Pod], patience: Duration) -> Result<()> {
+    let pairs = from.iter().flat_map(|from| to.iter().map(move |to| (from, to.address())));
+    std::thread::scope(|scope| {
+        let waiting: Vec<_> = pairs
+            .filter(|(from, to)| from.address() != *to)
+            .map(|(from, to)| scope.spawn(move || from.wait_ping(to, patience)))
+            .collect();
+        waiting.into_iter().try_for_each(|thread| thread.join().expect("no panic").map(drop))
+    })
+}

@@ -74,6 +74,11 @@ impl Router {
         self.netns.exec(&["nft", rules]).map(drop)
     }
 
+    /// It forgets all connections, and keeps its address.
+    pub fn restart(&self) -> Result<()> {
+        self.netns.exec(&["conntrack", "--flush"]).map(drop)
+    }
+
     /// It forgets all connections, and comes back as host `host` of the underlay.
     pub fn restart_as(&self, host: u8) -> Result<()> {
         let [a, b, c, _] = self.gateway.octets();

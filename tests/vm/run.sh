@@ -1,13 +1,15 @@
 #!/usr/bin/env bash
 # Runs a command on Debian's kernel, for tests of what the kernel or the processor of this machine
 # may lack:
-#   tests/vm/run.sh COMMAND...    VM_MEMORY=2G, VM_ARCH=arm64
+#   tests/vm/run.sh COMMAND...    VM_MEMORY=2G, VM_ARCH=arm64, VM_CLOCK=instructions
 # The command runs as root in a virtual machine that has this machine's files, environment and
 # directory; on arm64 those of Debian instead, and of this machine the checkout alone. What it
 # writes is gone afterwards, but for the agents' logs in target/weft-logs.
 # The kernel is kept in WEFT_CACHE/linux, with arm64's files in WEFT_CACHE/arm64; remove that to get
 # the present ones.
-# KVM is not used: where this machine is a virtual one itself, it may hang.
+# KVM is not used: where this machine is a virtual one itself, it may hang. So times in there tell
+# mostly how slow the emulation is. With VM_CLOCK=instructions they are those of one processor that
+# does an instruction in a nanosecond, and the run takes longer.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 checkout=$(cd "$here/../.." && pwd)
@@ -99,6 +101,11 @@ arm64)
     ;;
 *) die "VM_ARCH=$arch is unknown; there are amd64 and arm64" ;;
 esac
+case ${VM_CLOCK:-real} in
+real) qemu+=(-accel "tcg,thread=multi" -smp "$(nproc)") ;;
+instructions) qemu+=(-accel tcg -smp 1 -icount shift=0 -rtc clock=vm) ;;
+*) die "VM_CLOCK=$VM_CLOCK is unknown; there are real and instructions" ;;
+esac
 image=$(echo "$kernel"/boot/vmlinuz-*)
 release=${image##*/vmlinuz-}
 
@@ -129,8 +136,7 @@ done | awk '$1 == "insmod" && !seen[$2]++ { print $2 }'); do
 done
 (cd "$first" && find . | busybox cpio -o -H newc) >"$share/initramfs" 2>/dev/null
 
-"${qemu[@]}" -accel tcg,thread=multi -smp "$(nproc)" \
-    -m "${VM_MEMORY:-2G}" -nodefaults -no-reboot -display none -serial "file:$share/console" \
+"${qemu[@]}" -m "${VM_MEMORY:-2G}" -nodefaults -no-reboot -display none -serial "file:$share/console" \
     -kernel "$image" -initrd "$share/initramfs" -append "console=$console quiet panic=-1 weft.vm" \
     -fsdev "local,id=files,path=$files,security_model=none,readonly=on,multidevs=remap" \
     -device virtio-9p-pci,fsdev=files,mount_tag=files \

@@ -9,22 +9,30 @@ use weft_proto::api::{ClusterStatus, Health, Reason};
 use weft_tests::apiserver::objects;
 use weft_tests::conditions::found;
 use weft_tests::pinger::Pinger;
-use weft_tests::pod::wait_all_reach;
+use weft_tests::pod::{wait_all_reach, wait_reach_at_once};
 use weft_tests::sites::{Ports, Router};
 use weft_tests::stream::bulk;
 use weft_tests::{Cluster, Node, Result, wait_until};
 
 /// Also for an emulated processor.
 const PATIENCE: Duration = Duration::from_secs(180);
+/// With the site of node 1, ten nodes in four.
+const THREE_SITES: [(&[usize], Ports); 3] =
+    [(&[2, 3, 4], Ports::Kept), (&[5, 6, 7], Ports::Kept), (&[8, 9, 10], Ports::Random)];
 
 /// Node 1 is reachable, and all that the others know.
 fn start(mode: &str, sites: &[(&[usize], Ports)]) -> Result<(Cluster, Vec<Router>)> {
+    let (mut cluster, routers) = wire(mode, sites)?;
+    start_agents(&mut cluster)?;
+    Ok((cluster, routers))
+}
+
+fn wire(mode: &str, sites: &[(&[usize], Ports)]) -> Result<(Cluster, Vec<Router>)> {
     let nodes = 1 + sites.iter().map(|(nodes, _)| nodes.len()).sum::<usize>();
     let builder = Cluster::builder().nodes(nodes).peers(1).env("ENCRYPTION", mode);
     let mut cluster = builder.env("PASSWORD", "a key for tests only").stopped().start()?;
     let router = |(nodes, ports): &(&[usize], Ports)| Router::before(&mut cluster, nodes, *ports);
     let routers = sites.iter().map(router).collect::<Result<_>>()?;
-    start_agents(&mut cluster)?;
     Ok((cluster, routers))
 }
 
@@ -61,9 +69,7 @@ fn is_behind_nat(node: &Node) -> bool {
 #[test]
 fn ten_agents_in_four_sites_form_one_cluster() -> Result {
     let began = Instant::now();
-    let sites =
-        [(&[2, 3, 4][..], Ports::Kept), (&[5, 6, 7], Ports::Kept), (&[8, 9, 10], Ports::Random)];
-    let (mut cluster, routers) = start("prefer", &sites)?;
+    let (mut cluster, routers) = start("prefer", &THREE_SITES)?;
     wait_all_answer(&cluster)?;
     println!("all pairs of agents after {:?}", began.elapsed());
     ensure!(!is_behind_nat(cluster.node(1)) && cluster.nodes()[1..].iter().all(is_behind_nat));
@@ -209,5 +215,43 @@ fn with_encryption_pods_reach_each_other_through_routers() -> Result {
     routers[0].restart_as(200)?;
     let took = wait_all_reach(&pods, PATIENCE).with_context(|| logs(&cluster))?;
     println!("a router has a new address: all pairs after {took:?}");
+    Ok(())
+}
+
+/// For the times, run it with `VM_CLOCK=instructions`.
+#[test]
+#[ignore = "needs WireGuard: make test-encryption"]
+fn pods_of_ten_nodes_in_four_sites_outlast_their_routers() -> Result {
+    let (mut cluster, routers) = wire("require", &THREE_SITES)?;
+    let began = Instant::now();
+    start_agents(&mut cluster)?;
+    println!("all agents ready after {:.1?}", began.elapsed());
+    let pods = cluster.add_pods(1)?;
+    let logs = || cluster.nodes().iter().map(Node::log_tail).collect::<String>();
+    let all: Vec<_> = pods.iter().collect();
+    let all_reach = |silent: &[usize], after: &str, since: Instant| -> Result {
+        // The hard case first: a site that only answers does not open its router by itself.
+        let callers = (1..).zip(&pods).filter(|(node, _)| !silent.contains(node));
+        let callers: Vec<_> = callers.map(|(_, pod)| pod).collect();
+        wait_reach_at_once(&callers, &all, PATIENCE).with_context(logs)?;
+        wait_reach_at_once(&all, &all, PATIENCE).with_context(logs)?;
+        println!("all pairs of pods {:.1?} after {after}", since.elapsed());
+        wait_until("all to be well", PATIENCE, || {
+            for node in cluster.nodes() {
+                let status = node.status()?;
+                ensure!(status.health == Health::Ok, "{}: {:?}", node.plan.name, status.conditions);
+            }
+            Ok(true)
+        })
+        .map(drop)
+    };
+    all_reach(&[], "the first agent's start", began)?;
+    for (site, host) in [(0, 200), (2, 201)] {
+        let (nodes, ports) = THREE_SITES[site];
+        routers[site].restart()?;
+        all_reach(nodes, &format!("a router's restart, ports {ports:?}"), Instant::now())?;
+        routers[site].restart_as(host)?;
+        all_reach(nodes, &format!("a router's new address, ports {ports:?}"), Instant::now())?;
+    }
     Ok(())
 }
