@@ -7,26 +7,15 @@ use nix::libc::{AF_UNSPEC, NETLINK_NETFILTER};
 use weft_dataplane::FlowBytes;
 use weft_netlink::codec::{attr, attrs, be16, be32, be64, ip};
 use weft_netlink::conntrack::GET;
+use weft_netlink::conntrack::attributes::{
+    CTA_COUNTERS_BYTES, CTA_COUNTERS_ORIG, CTA_COUNTERS_REPLY, CTA_ID, CTA_MARK,
+    CTA_PROTO_DST_PORT, CTA_PROTO_NUM, CTA_PROTO_SRC_PORT, CTA_PROTOINFO, CTA_PROTOINFO_TCP,
+    CTA_PROTOINFO_TCP_STATE, CTA_STATUS, CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_TUPLE_PROTO,
+    CTA_TUPLE_REPLY,
+};
 use weft_netlink::nft::batch::header;
 use weft_netlink::socket::{Refused, Requests};
 
-// From linux/netfilter/nfnetlink_conntrack.h.
-const CTA_TUPLE_ORIG: u16 = 1;
-const CTA_TUPLE_REPLY: u16 = 2;
-const CTA_STATUS: u16 = 3;
-const CTA_PROTOINFO: u16 = 4;
-const CTA_MARK: u16 = 8;
-const CTA_COUNTERS_ORIG: u16 = 9;
-const CTA_COUNTERS_REPLY: u16 = 10;
-const CTA_ID: u16 = 12;
-const CTA_TUPLE_IP: u16 = 1;
-const CTA_TUPLE_PROTO: u16 = 2;
-const CTA_PROTO_NUM: u16 = 1;
-const CTA_PROTO_SRC_PORT: u16 = 2;
-const CTA_PROTO_DST_PORT: u16 = 3;
-const CTA_PROTOINFO_TCP: u16 = 1;
-const CTA_PROTOINFO_TCP_STATE: u16 = 1;
-const CTA_COUNTERS_BYTES: u16 = 2;
 /// `CTA_IP_V4_SRC`, `CTA_IP_V6_SRC`.
 const SOURCE: [u16; 2] = [1, 3];
 /// `CTA_IP_V4_DST`, `CTA_IP_V6_DST`.

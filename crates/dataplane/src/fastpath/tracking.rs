@@ -10,6 +10,10 @@ use std::time::{Duration, Instant};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_netlink::codec::{Writer, attr, be32};
+use weft_netlink::conntrack::attributes::{
+    CTA_MARK, CTA_MARK_MASK, CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_FLAGS,
+    CTA_PROTOINFO_TCP_STATE, CTA_TIMEOUT, CTA_TUPLE_ORIG,
+};
 use weft_netlink::conntrack::{GET, Name, change, name, source};
 use weft_netlink::nft::batch::header;
 use weft_netlink::socket::{Refused, Requests};
@@ -19,16 +23,7 @@ use weft_proto::Family;
 use super::flows::Flows;
 use crate::firewall::fast_path::{BUSY, RESET};
 
-// From linux/netfilter/nfnetlink_conntrack.h.
-const CTA_TUPLE_ORIG: u16 = 1;
-const CTA_PROTOINFO: u16 = 4;
-const CTA_TIMEOUT: u16 = 7;
-const CTA_MARK: u16 = 8;
-const CTA_MARK_MASK: u16 = 21;
-const CTA_PROTOINFO_TCP: u16 = 1;
-const CTA_PROTOINFO_TCP_STATE: u16 = 1;
-/// Of the original direction, and of the reply.
-const CTA_PROTOINFO_TCP_FLAGS: [u16; 2] = [4, 5];
+/// `TCP_CONNTRACK_ESTABLISHED`.
 const ESTABLISHED: u8 = 3;
 /// `IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED`, and `MAXACK_SET`, by which it judges a reset.
 const STALE_FLAGS: u8 = 0x10 | 0x20;
