@@ -4,7 +4,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
 use weft_lab::netns::Netns;
 use weft_lab::pods::{Answer, IFNAME, Shim};
 use weft_lab::probe::Echo;
@@ -110,6 +110,8 @@ pub fn wait_reach_at_once(from: &[&Pod], to: &[&Pod], patience: Duration) -> Res
             .filter(|(from, to)| from.address() != *to)
             .map(|(from, to)| scope.spawn(move || from.wait_ping(to, patience)))
             .collect();
-        waiting.into_iter().try_for_each(|thread| thread.join().expect("no panic").map(drop))
+        waiting
+            .into_iter()
+            .try_for_each(|thread| thread.join().map_err(|_| anyhow!("panicked"))?.map(drop))
     })
 }
