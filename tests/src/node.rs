@@ -13,6 +13,7 @@ use weft_lab::netns::Netns;
 use weft_lab::pods::Shim;
 use weft_lab::topology::{NodePlan, PodPlan};
 use weft_proto::api::Status;
+use weft_proto::names::VXLAN;
 use weft_proto::names::is_host_ifname;
 
 use crate::pod::Pod;
@@ -267,6 +268,14 @@ impl Node {
     /// A sandbox, attached by the real shim.
     pub fn add_pod(&self) -> Result<Pod> {
         Pod::attach(self.shim(), self.sandbox()?)
+    }
+
+    /// Packets that the tunnel's device has sent, and received.
+    pub fn tunnelled(&self) -> Result<[u64; 2]> {
+        let links: serde_json::Value =
+            serde_json::from_str(&self.exec(&["ip", "-s", "-j", "link", "show", VXLAN])?)?;
+        let packets = |way| links[0]["stats64"][way]["packets"].as_u64().context("no counter");
+        Ok([packets("tx")?, packets("rx")?])
     }
 
     /// Host ends of pods' veths.

@@ -196,6 +196,10 @@ impl Driver {
         if driver.config.lightweight && !tunnels::are_lightweight(&mut driver.sockets.kernel.raw) {
             driver.do_without_lightweight();
         }
+        // By what an earlier agent has left: else they would be loaded again in a moment.
+        let mut own = driver.seen.observed.addrs.keys().map(|(_, net)| net.addr());
+        let ipv6 = own.any(|own| matches!(own, IpAddr::V6(own) if !own.is_unicast_link_local()));
+        driver.fast.load(&driver.config, &driver.seen.observed, ipv6);
         // An earlier agent's programs go by entries that this one cannot void: before
         // anything changes.
         driver.fast.reconcile(&mut driver.sockets.kernel.raw, &driver.seen.observed, true);
@@ -423,9 +427,7 @@ impl Driver {
     /// Computes everything that should be there.
     fn want(&mut self) {
         let intent = self.goal.intent.clone().unwrap_or_default();
-        if has_v6(&intent) {
-            self.fast.add_ipv6();
-        }
+        self.fast.load(&self.config, &self.seen.observed, has_v6(&intent));
         self.config.fast_path = self.fast.is_on();
         let ipv6 = intent.peers.values().any(|peer| peer.underlay.is_ipv6());
         let (facts, mtu) = node_facts(&self.config, &self.seen.observed, ipv6);

@@ -22,12 +22,16 @@ use crate::nft::expr::ifname;
 
 const MAP_CREATE: i32 = 0;
 const PROG_LOAD: i32 = 5;
+const LINK_CREATE: i32 = 28;
 const SCHED_CLS: u32 = 3;
 
 /// The parts of a bundle.
 const MAP: u16 = 1;
 const PROGRAM: u16 = 2;
-const MOST_PARTS: usize = 16;
+const LINK: u16 = 3;
+/// In the kind of a part.
+const OPTIONAL: u16 = 1 << 8;
+const MOST_PARTS: usize = 24;
 const MOST_BYTES: usize = 64 << 10;
 /// Bytes of a name, as `bpftool` shows it.
 const NAME: usize = 16;
@@ -41,6 +45,16 @@ pub enum Array {
     Mappable,
     /// Each processor has values of its own.
     PerProcessor,
+}
+
+/// Where a program sees the packets of a device, from Linux 6.6 on (tcx).
+#[derive(Debug, Clone, Copy)]
+#[repr(u32)]
+pub enum Hook {
+    /// As they come in.
+    Ingress = 46,
+    /// As they leave.
+    Egress = 47,
 }
 
 /// Maps, and programs for packets that use them.
@@ -64,6 +78,15 @@ impl Bundle {
     /// Adds a program, after its maps.
     pub fn program(&mut self, name: &str, code: &[[u8; 8]]) {
         self.add(PROGRAM, &[&ifname(name), code.as_flattened()].concat());
+    }
+
+    /// Adds a program that is put on a device, behind those of others. That takes no queue, which would
+    /// stop the device, and ends when its last descriptor is closed. If the kernel refuses, the bundle
+    /// is loaded without this and all that follows.
+    pub fn attached(&mut self, name: &str, code: &[[u8; 8]], device: u32, hook: Hook) {
+        let program = self.add(PROGRAM | OPTIONAL, &[&ifname(name), code.as_flattened()].concat());
+        let fields = [program.cast_unsigned(), device, hook as u32].map(u32::to_ne_bytes);
+        self.add(LINK | OPTIONAL, fields.as_flattened());
     }
 
     fn add(&mut self, kind: u16, part: &[u8]) -> i32 {
@@ -108,16 +131,28 @@ fn malformed() -> Error {
 pub fn load(bundle: &[u8]) -> Result<Vec<OwnedFd>> {
     let mut loaded = Vec::new();
     for (kind, part) in attrs(bundle) {
-        let fd = match (kind, <&[u8; MAP_ATTR]>::try_from(part)) {
+        let fd = match (kind & !OPTIONAL, <&[u8; MAP_ATTR]>::try_from(part)) {
             _ if loaded.len() == MOST_PARTS => Err(malformed()),
             // SAFETY: no pointers.
             (MAP, Ok(attr)) => unsafe { bpf(MAP_CREATE, attr) },
             (PROGRAM, _) => load_program(part, &loaded),
+            (LINK, _) => link(part, &loaded),
             _ => Err(malformed()),
         };
+        if fd.is_err() && kind & OPTIONAL != 0 {
+            break;
+        }
         loaded.push(fd?);
     }
     Ok(loaded)
+}
+
+fn link(part: &[u8], loaded: &[OwnedFd]) -> Result<OwnedFd> {
+    let field = |at| u32_at(part, at).ok_or_else(malformed);
+    let program = loaded.get(field(0)? as usize).ok_or_else(malformed)?;
+    let attr = [program.as_raw_fd().cast_unsigned(), field(4)?, field(8)?];
+    // SAFETY: no pointers.
+    unsafe { bpf(LINK_CREATE, &attr) }
 }
 
 fn load_program(part: &[u8], maps: &[OwnedFd]) -> Result<OwnedFd> {
@@ -189,8 +224,9 @@ pub fn receive(socket: &UnixDatagram, bundle: &[u8]) -> Option<Result<Vec<OwnedF
         }
         let length = message.bytes;
         if answer.get(4..length) == Some(bundle) {
+            let needed = attrs(bundle).filter(|(kind, _)| kind & OPTIONAL == 0).count();
             return Some(match u32_at(&answer, 0)?.cast_signed() {
-                0 if fds.len() == attrs(bundle).count() => Ok(fds),
+                0 if fds.len() >= needed => Ok(fds),
                 // A security module has held them back.
                 0 => Err(Error::from_raw_os_error(libc::EACCES)),
                 errno => Err(Error::from_raw_os_error(errno)),
@@ -213,6 +249,14 @@ mod tests {
         let (zero, exit) = ([0xb7, 0, 0, 0, 0, 0, 0, 0], [0x95, 0, 0, 0, 0, 0, 0, 0]);
         bundle.program("test", &[[0x18, 0x11, 0, 0, map, 0, 0, 0], [0; 8], zero, exit]);
         bundle
+    }
+
+    #[test]
+    fn a_bundle_is_loaded_without_what_cannot_be_attached() {
+        let mut bundle = bundle(0);
+        let code = [[0xb7, 0, 0, 0, 0, 0, 0, 0], [0x95, 0, 0, 0, 0, 0, 0, 0]];
+        bundle.attached("test", &code, i32::MAX.cast_unsigned(), Hook::Ingress);
+        assert_eq!(load(bundle.bytes()).unwrap().len(), 3);
     }
 
     #[test]

@@ -66,13 +66,6 @@ fn wait_whole(from: &Pod, to: IpAddr) -> Result<Duration> {
     wait_until("a packet of full size", PATIENCE, || Ok(from.ping_whole(to, mtu)??))
 }
 
-/// Packets that a node has put into its tunnels.
-fn tunnelled(node: &Node) -> Result<u64> {
-    let links: serde_json::Value =
-        serde_json::from_str(&node.exec(&["ip", "-s", "-j", "link", "show", VXLAN])?)?;
-    links[0]["stats64"]["tx"]["packets"].as_u64().context("no counter")
-}
-
 #[test]
 fn five_nodes_go_round_blocked_narrow_and_lossy_tunnels_and_return() -> Result {
     let cluster = Cluster::builder().nodes(5).start()?;
@@ -224,14 +217,14 @@ fn no_packet_is_relayed_twice_or_to_a_pod_of_the_relay() -> Result {
     let reaches = |to: &Pod| pods[0].ping(to.address()).map(|rtt| rtt.is_some());
 
     route(1, &pods[1], 3)?;
-    let before = tunnelled(cluster.node(3))?;
+    let before = cluster.node(3).tunnelled()?[0];
     pods[0].wait_ping(pods[1].address(), PATIENCE)?;
-    ensure!(tunnelled(cluster.node(3))? > before, "n3 has not relayed it");
+    ensure!(cluster.node(3).tunnelled()?[0] > before, "n3 has not relayed it");
     // Each takes the other for the relay.
     route(3, &pods[1], 1)?;
-    let before = tunnelled(cluster.node(1))?;
+    let before = cluster.node(1).tunnelled()?[0];
     ensure!(!reaches(&pods[1])?);
-    let sent = tunnelled(cluster.node(1))? - before;
+    let sent = cluster.node(1).tunnelled()?[0] - before;
     ensure!(sent < 5, "it has circled: {sent} packets");
     // Untracked, it would get past the pod's policies.
     route(1, &pods[2], 3)?;

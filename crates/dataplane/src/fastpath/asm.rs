@@ -77,8 +77,10 @@ pub(crate) enum If {
 
 const LOAD: u8 = 0x61;
 const STORE: u8 = 0x63;
+const STORE_NUMBER: u8 = 0x62;
 const ATOMIC: u8 = 0xc3;
 const ALU64: u8 = 0x07;
+const TO_BIG_ENDIAN: u8 = 0xdc;
 const JUMP: u8 = 0x05;
 const BY_REG: u8 = 0x08;
 const NUMBER64: u8 = 0x18;
@@ -116,6 +118,11 @@ impl Asm {
         self.with(ALU64 | how as u8, to, value.into(), 0)
     }
 
+    /// Keeps so many low bits, in the order of a packet's bytes.
+    pub(crate) fn network_order(&mut self, reg: Reg, bits: i32) -> &mut Self {
+        self.push(TO_BIG_ENDIAN, reg, 0, 0, bits)
+    }
+
     pub(crate) fn mov(&mut self, to: Reg, value: impl Into<Value>) -> &mut Self {
         self.alu(Alu::Mov, to, value)
     }
@@ -131,6 +138,16 @@ impl Asm {
 
     pub(crate) fn store(&mut self, size: Size, base: Reg, offset: i16, from: Reg) -> &mut Self {
         self.push(STORE | size as u8, base, from.0, offset, 0)
+    }
+
+    pub(crate) fn store_number(
+        &mut self,
+        size: Size,
+        base: Reg,
+        offset: i16,
+        number: i32,
+    ) -> &mut Self {
+        self.push(STORE_NUMBER | size as u8, base, 0, offset, number)
     }
 
     /// Adds to eight bytes that other processors add to as well.

@@ -7,12 +7,14 @@ use nix::libc::{RTM_DELTFILTER, RTM_GETQDISC, RTM_GETTFILTER, RTM_NEWQDISC, RTM_
 use weft_host::collections::CollectTree;
 use weft_proto::Family;
 use weft_proto::names::{VXLAN, is_host_ifname};
+use weft_proto::settings::EncryptionMode;
 
 use super::layout::ethertype;
 use super::program::Side;
 use super::watchers::{Watched, Watcher};
 use crate::apply::{hold_neighbour, set_neighbour};
-use crate::model::{Kind, Link, Mac};
+use crate::model::{Kind, Link, Mac, Observed};
+use crate::{DataplaneConfig, facts};
 use weft_netlink::codec::{F_ACK, F_CREATE, Writer, attr, text, u32_at};
 use weft_netlink::socket::{Refused, Requests};
 
@@ -57,8 +59,12 @@ impl Queues {
 
     /// What the fast path would evade here.
     pub(super) fn watcher(&self) -> Option<Watcher> {
-        let filtered = self.filtered || self.beside.is_some() && !self.has_place();
-        self.shaped.then_some(Watcher::Limit).or(filtered.then_some(Watcher::Filter))
+        self.shaped.then_some(Watcher::Limit).or(self.has_filters().then_some(Watcher::Filter))
+    }
+
+    /// Those of others.
+    pub(super) fn has_filters(&self) -> bool {
+        self.filtered || self.beside.is_some() && !self.has_place()
     }
 }
 
@@ -85,6 +91,19 @@ pub(super) fn candidates(links: &BTreeMap<String, Link>) -> BTreeMap<u32, Side> 
         (wired || name == VXLAN && !plain).then_some((link.index, side))
     };
     links.iter().filter_map(side).collect_tree()
+}
+
+/// The device between the nodes, if it can have programs.
+pub(super) fn underlay(config: &DataplaneConfig, observed: &Observed) -> Option<u32> {
+    // Those that pass on a frame as it came. From a bridge it may come with the verdict of the host's
+    // connection tracking, which a pod's own would take over.
+    const PLAIN: [&str; 4] = ["", "bond", "vlan", "veth"];
+    let (name, address) = facts::underlay(observed, &config.underlay).into_iter().next()?;
+    let link = observed.links.get(&name)?;
+    let is_plain = matches!(&link.kind, Kind::Other(kind) if PLAIN.contains(&kind.as_str()));
+    let tunnels = config.lightweight && config.encryption == EncryptionMode::Off;
+    let is_ethernet = link.mac != Mac::default();
+    (tunnels && address.addr().is_ipv4() && is_plain && is_ethernet).then_some(link.index)
 }
 
 /// What to change so that exactly the `candidates` that are not `watched` have the programs `wanted`

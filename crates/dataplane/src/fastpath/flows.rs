@@ -86,6 +86,11 @@ impl Flows {
         inner.set(State::Until, nanoseconds(kernel::now() + LEASE));
     }
 
+    /// The tunnel's device, if small packets may skip it.
+    pub(super) fn let_skip(&self, tunnel: Option<u32>) {
+        lock(&self.inner).set(State::Tunnel, tunnel.unwrap_or(0).into());
+    }
+
     /// A flow was learned within this time.
     pub(super) fn learned_within(&self, time: Duration) -> bool {
         let last = lock(&self.inner).field(State::Learned).map(|at| at.load(Ordering::Relaxed));

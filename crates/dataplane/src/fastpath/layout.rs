@@ -8,8 +8,17 @@ use weft_proto::Family;
 /// not forget it, and rules that others have made take effect.
 pub(super) const FRESH: Duration = Duration::from_secs(10);
 
-/// The table has 2 to the power of this entries, one for each direction of a connection: 3 MB of the
-/// kernel's memory for IPv4, 4.5 MB for IPv6. A flow has one place in it, by a hash of its key. Where
+/// Packets skip the tunnel's device for so long after one of their flow has passed it. So routes,
+/// neighbours and the host's firewall hold for the outer packets as good as at once, and the rules that
+/// note which tunnels are in use see enough of them.
+pub(super) const OUTER_FRESH: Duration = Duration::from_millis(50);
+
+/// The longest frame that skips the tunnel's device. Longer ones gain more from it than it costs: it
+/// joins those that arrive in a row (GRO).
+pub(super) const SMALL: i32 = 1024;
+
+/// The table has 2 to the power of this entries, one for each direction of a connection: 4 MB of the
+/// kernel's memory for IPv4, 5.5 MB for IPv6. A flow has one place in it, by a hash of its key. Where
 /// that is in use, the flow keeps to the ordinary way.
 pub(super) const TABLE_BITS: i32 = 15;
 
@@ -25,8 +34,10 @@ pub(super) enum State {
     Mtu = 16,
     /// When a flow was learned last.
     Learned = 24,
+    /// The index of the tunnel's device while packets may skip it, else 0.
+    Tunnel = 32,
 }
-pub(super) const STATE_SIZE: u32 = 32;
+pub(super) const STATE_SIZE: u32 = 40;
 
 /// Bytes of a frame without VLAN tag and IP options.
 pub(super) const ETHERTYPE: i16 = 12;
@@ -34,6 +45,9 @@ pub(super) const IP: i16 = 14;
 /// Of IPv4.
 pub(super) const FRAGMENT: i16 = 20;
 pub(super) const CHECKSUM: i16 = 24;
+
+/// Bytes that a tunnel over IPv4 adds to a frame: Ethernet, IP, UDP and VXLAN.
+pub(super) const OUTER: i16 = 50;
 
 /// In the device of a key: the flow is of UDP. No index has this bit.
 pub(super) const UDP_BIT: i32 = i32::MIN;
@@ -123,9 +137,21 @@ impl Layout {
         self.learned() + 8
     }
 
+    /// Of a flow into the tunnel, 24 bytes: what its outer headers had, and the device they left by.
+    /// Of one out of it: when it last had a packet that only the tunnel's device may unpack.
+    pub(super) const fn outer(self) -> i16 {
+        self.check() + 8
+    }
+
+    /// When a packet last passed the tunnel's device. Of a flow into the tunnel it is XORed with a hash
+    /// of `check` and `outer`: if those are half written, or another flow's, it is no recent time.
+    pub(super) const fn passed(self) -> i16 {
+        self.outer() + 24
+    }
+
     /// Bytes that have taken the fast path, counted as connection tracking does.
     pub(super) const fn bytes(self) -> i16 {
-        self.check() + 8
+        self.passed() + 8
     }
 
     /// Bytes of an entry.

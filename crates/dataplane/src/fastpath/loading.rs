@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use nix::libc::{EACCES, EINVAL, ENOSYS, EPERM};
 use weft_host::files;
-use weft_netlink::bpf::{self, Array, Bundle};
+use weft_netlink::bpf::{self, Array, Bundle, Hook};
 use weft_proto::Family;
 use weft_proto::names::{BPF_REQUEST_FILE, BPF_SOCKET_FILE};
 
@@ -20,29 +20,51 @@ use super::kernel::{Mapped, Program};
 use super::layout::{Layout, STATE_SIZE, TABLE_BITS};
 use super::program::{self, ARRIVAL_SIZE, Maps, Side};
 
+/// What the programs are made for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Variant {
+    pub(super) ipv6: bool,
+    pub(super) vxlan_port: u16,
+    /// The device between the nodes, if it is to have programs.
+    pub(super) underlay: Option<u32>,
+}
+
 fn layouts(ipv6: bool) -> impl Iterator<Item = Layout> {
     Family::ALL.into_iter().filter(move |family| ipv6 || !family.is_ipv6()).map(Layout::of)
 }
 
-/// The state; then for each family two maps and three programs.
-fn bundle(ipv6: bool) -> Bundle {
-    let mut bundle = Bundle::default();
+/// The state; then for each family two maps and three programs; then those for the device between the
+/// nodes.
+fn bundle(Variant { ipv6, vxlan_port, underlay }: Variant) -> Bundle {
+    let (mut bundle, mut families) = (Bundle::default(), Vec::new());
     let state = bundle.array("weft_state", Array::Mappable, STATE_SIZE, 1);
     for layout in layouts(ipv6) {
         let flows =
             bundle.array("weft_flows", Array::Mappable, layout.entry() as u32, 1 << TABLE_BITS);
         let arrival = bundle.array("weft_arrival", Array::PerProcessor, ARRIVAL_SIZE, 1);
         let maps = Maps { flows, state, arrival };
-        bundle.program("weft_take", &program::take(maps, layout));
+        bundle.program("weft_take", &program::take(maps, layout, vxlan_port));
         for side in [Side::Pod, Side::Tunnel] {
             bundle.program("weft_learn", &program::learn(maps, layout, side));
         }
+        families.extend(underlay.map(|device| (maps, layout, device)));
+    }
+    for (maps, layout, device) in families {
+        let code = program::learn_outer(maps, layout, vxlan_port);
+        bundle.attached("weft_outer", &code, device, Hook::Egress);
+        let code = program::decapsulate(maps, layout, vxlan_port);
+        bundle.attached("weft_decap", &code, device, Hook::Ingress);
     }
     bundle
 }
 
-/// For each family: the one that takes, and those that learn at a pod and at the tunnel.
-pub(super) struct Programs(Vec<[Program; 3]>);
+/// The loaded programs.
+pub(super) struct Programs {
+    /// For each family: the one that takes, and those that learn at a pod and at the tunnel.
+    families: Vec<[Program; 3]>,
+    /// These keep programs on the device between the nodes.
+    attached: Vec<OwnedFd>,
+}
 
 impl Programs {
     /// From the descriptors of [`bundle`]. The maps go to `flows`.
@@ -57,12 +79,18 @@ impl Programs {
             programs.push([Program::of(next()?)?, Program::of(next()?)?, Program::of(next()?)?]);
         }
         flows.replace(Some(state), tables);
-        Ok(Self(programs))
+        Ok(Self { families: programs, attached: loaded.collect() })
+    }
+
+    /// Those of the device between the nodes are all there.
+    pub(super) fn are_on_underlay(&self) -> bool {
+        self.attached.len() == 4 * self.families.len()
     }
 
     pub(super) fn of(&self, side: Side) -> Slots<&Program> {
         let learn = 1 + usize::from(side == Side::Tunnel);
-        [(0, 0), (0, learn), (1, 0), (1, learn)].map(|(family, at)| Some(&self.0.get(family)?[at]))
+        [(0, 0), (0, learn), (1, 0), (1, learn)]
+            .map(|(family, at)| Some(&self.families.get(family)?[at]))
     }
 }
 
@@ -77,8 +105,8 @@ pub(super) enum Loading {
 
 impl Loading {
     /// Loads them, or asks for it in `run_dir`.
-    pub(super) fn start(ipv6: bool, run_dir: Option<&Path>, flows: &Flows) -> Self {
-        let bundle = bundle(ipv6);
+    pub(super) fn start(variant: Variant, run_dir: Option<&Path>, flows: &Flows) -> Self {
+        let (bundle, ipv6) = (bundle(variant), variant.ipv6);
         let status = std::fs::read_to_string("/proc/thread-self/status").unwrap_or_default();
         // Not even tried without the right: a seccomp profile may end a process for it.
         let loaded = if may_load(&status) {

@@ -28,13 +28,14 @@ use weft_host::rate_limit::LogDedup;
 use weft_netlink::socket::{Refused, Requests};
 use weft_proto::names::VXLAN;
 
-use self::attach::Change;
 pub(crate) use self::attach::make_place;
+use self::attach::{Change, Queues};
 pub use self::flows::{FlowBytes, Flows};
-use self::loading::{Loading, Programs};
+use self::loading::{Loading, Programs, Variant};
 use self::program::Side;
 use self::tracking::Upkeep;
 use self::watchers::{Watched, Watchers};
+use crate::DataplaneConfig;
 use crate::firewall::fast_path::is_supported;
 use crate::model::Observed;
 
@@ -48,8 +49,10 @@ const PLACES_AT_ONCE: usize = 8;
 pub(crate) struct FastPath {
     flows: Arc<Flows>,
     loading: Loading,
-    /// Whether `loading` is for IPv6 as well; `None` if there are to be no programs.
-    ipv6: Option<bool>,
+    /// There are to be programs,
+    possible: bool,
+    /// and what `loading` is for.
+    variant: Option<Variant>,
     run_dir: Option<PathBuf>,
     watchers: Watchers,
     /// What `watchers` has found last.
@@ -68,6 +71,8 @@ struct Placement {
     /// Pods that have none, and why, where that lasts.
     without: usize,
     reasons: BTreeSet<&'static str>,
+    /// The device between the nodes has filters of others.
+    underlay_filtered: bool,
     trouble: Option<String>,
     said: LogDedup,
 }
@@ -85,7 +90,7 @@ impl Placement {
 }
 
 impl FastPath {
-    /// `run_dir`: where the plugin can be asked to load the programs.
+    /// Off until [`Self::load`]. `run_dir`: where the plugin can be asked to load the programs.
     pub(crate) fn new(
         wanted: bool,
         run_dir: Option<PathBuf>,
@@ -93,15 +98,12 @@ impl FastPath {
         nft: &mut Requests,
     ) -> Self {
         let possible = wanted && is_supported(nft);
-        let loading = match (wanted, possible) {
-            (false, _) => Loading::Off("by FAST_PATH".to_owned()),
-            (_, false) => Loading::Off("this kernel has no marks of connections".to_owned()),
-            _ => Loading::start(false, run_dir.as_deref(), &flows),
-        };
+        let why = if wanted { "this kernel has no marks of connections" } else { "by FAST_PATH" };
         Self {
             flows,
-            loading,
-            ipv6: possible.then_some(false),
+            loading: Loading::Off(why.to_owned()),
+            possible,
+            variant: None,
             run_dir,
             watchers: Watchers::default(),
             watched: Watched::new(),
@@ -114,12 +116,18 @@ impl FastPath {
         matches!(self.loading, Loading::Done(_))
     }
 
-    /// Pods have IPv6: from now on, so do the programs.
-    pub(crate) fn add_ipv6(&mut self) {
-        if self.ipv6 == Some(false) {
+    /// Loads the programs, unless those that are there will do. `ipv6`: pods have it.
+    pub(crate) fn load(&mut self, config: &DataplaneConfig, observed: &Observed, ipv6: bool) {
+        // Nothing is given up: new programs may have to wait for the plugin.
+        let wanted = Variant {
+            ipv6: ipv6 || self.variant.is_some_and(|variant| variant.ipv6),
+            vxlan_port: config.vxlan_port,
+            underlay: attach::underlay(config, observed).or_else(|| self.variant?.underlay),
+        };
+        if self.possible && self.variant.replace(wanted) != Some(wanted) {
             self.flows.replace(None, Vec::new());
-            self.loading = Loading::start(true, self.run_dir.as_deref(), &self.flows);
-            (self.ipv6, self.placement.settled) = (Some(true), false);
+            self.loading = Loading::start(wanted, self.run_dir.as_deref(), &self.flows);
+            self.placement.settled = false;
         }
     }
 
@@ -143,6 +151,10 @@ impl FastPath {
 
     fn renew(&self, observed: &Observed) {
         self.flows.renew(observed.links.get(VXLAN).map_or(0, |tunnel| tunnel.mtu));
+        let is_ready = matches!(&self.loading, Loading::Done(all) if all.are_on_underlay());
+        let is_watched = self.watchers.at_tunnel || self.placement.underlay_filtered;
+        let tunnel = observed.links.get(VXLAN).filter(|_| is_ready && !is_watched);
+        self.flows.let_skip(tunnel.map(|tunnel| tunnel.index));
     }
 
     /// All that is due, every few seconds. True if what [`Self::describe`] says may have changed.
@@ -158,10 +170,10 @@ impl FastPath {
         if self.loading.poll(&self.flows) {
             self.placement.settled = false;
         }
-        self.renew(observed);
         self.upkeep.tick(&self.flows, now);
         // While no connection is busy, nobody misses a packet.
-        if !self.watched.is_empty() || self.flows.learned_within(2 * layout::FRESH) {
+        let is_watched = !self.watched.is_empty() || self.watchers.at_tunnel;
+        if is_watched || self.flows.learned_within(2 * layout::FRESH) {
             let watched = self.watchers.read(nft, &observed.links, now);
             self.placement.settled &= watched == self.watched;
             self.watched = watched;
@@ -170,6 +182,7 @@ impl FastPath {
         if due {
             self.reconcile(route, observed, no_places);
         }
+        self.renew(observed);
         due
     }
 
@@ -200,6 +213,8 @@ impl FastPath {
             .extend(devices.iter().filter_map(|(index, queues)| Some((*index, queues.watcher()?))));
         watched.retain(|index, _| candidates.contains_key(index));
         let placement = &mut self.placement;
+        let underlay = self.variant.and_then(|variant| devices.get(&variant.underlay?));
+        placement.underlay_filtered = underlay.is_some_and(Queues::has_filters);
         placement.seen.retain(|index, _| candidates.contains_key(index));
         for index in candidates.keys() {
             placement.seen.entry(*index).or_insert(now);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use weft_netlink::socket::Requests;
-use weft_proto::names::is_host_ifname;
+use weft_proto::names::{VXLAN, is_host_ifname};
 
 use crate::foreign::observers::{self, Named};
 use crate::model::Link;
@@ -45,6 +45,8 @@ pub(super) struct Watchers {
     named: Named,
     read_at: Option<Instant>,
     pub(super) rules_changed: bool,
+    /// Somebody captures at the tunnel's device.
+    pub(super) at_tunnel: bool,
 }
 
 impl Watchers {
@@ -61,6 +63,7 @@ impl Watchers {
             self.rules_changed = Named::read(nft).map(|named| self.named = named).is_err();
         }
         let (captures, has_queue) = (observers::captures(), observers::has_queue());
+        self.at_tunnel = links.get(VXLAN).is_some_and(|tunnel| captures.contains(&tunnel.index));
         let watcher = |(name, link): (&String, &Link)| {
             let addresses = &link.alias.as_ref().filter(|_| is_host_ifname(name))?.addresses;
             let is_named = addresses.iter().any(|address| self.named.addresses.contains(address));

@@ -4,6 +4,7 @@
 mod others;
 mod policy;
 mod tracking;
+mod underlay;
 
 use std::fs::Permissions;
 use std::io::{Read, Write};
@@ -490,6 +491,7 @@ fn for_an_agent_without_the_right_the_plugin_loads_the_programs() -> Result {
             is_on(node)
         })?;
         wait_fast(node, &streams, "the plugin has loaded them")?;
+        underlay::wait_attached(node)?;
         let status = node.status()?;
         ensure!(status.conditions.is_empty() && status.dataplane.repairs == 0, "{status:?}");
         ensure!(!node.spec().run_dir().join("bpf.request").exists(), "it is asked for again");
@@ -507,5 +509,6 @@ fn an_agent_with_the_capabilities_loads_them_itself() -> Result {
     start_without(&mut cluster, if is_new { "-sys_admin,-perfmon" } else { "-sys_admin" })?;
     wait_status(cluster.node(1), "on")?;
     let filters = || cluster.node(1).exec(&["tc", "filter", "show", "dev", "weft-vx", "egress"]);
-    wait_until("those for IPv6", PATIENCE, || Ok(filters()?.contains("ipv6"))).map(drop)
+    wait_until("those for IPv6", PATIENCE, || Ok(filters()?.contains("ipv6")))?;
+    underlay::wait_attached(cluster.node(1))
 }

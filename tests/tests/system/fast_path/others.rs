@@ -5,7 +5,11 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use nix::ifaddrs::getifaddrs;
+use nix::libc::NETLINK_NETFILTER;
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, bind, socket};
+use weft_netlink::codec::{F_ACK, Writer};
+use weft_netlink::nft::batch::header;
+use weft_netlink::socket::Requests;
 use weft_tests::stream::Steady;
 use weft_tests::{Cluster, Result, wait_until};
 
@@ -45,6 +49,36 @@ fn captures_filters_and_rules_are_noticed() -> Result {
 }
 
 #[test]
+fn a_reader_of_a_queue_gets_the_packets_of_all_pods() -> Result {
+    let cluster = Cluster::builder().nodes(1).start()?;
+    let (node, pods) = (cluster.node(1), cluster.add_pods(2)?);
+    rules(node, pods[0].address())?;
+    let streams = [Steady::start(&pods[0], &pods[1])?];
+    wait_fast(node, &streams, "the start")?;
+    let reader = node.netns().run(bind_queue)??;
+    wait_status(node, "on (pods without it: 2, for a program that reads an NFQUEUE)")?;
+    let packets = forwarded_of_200(node, &streams)?;
+    ensure!(packets >= 390, "{packets} of 400 packets could have come to the queue");
+    drop(reader);
+    wait_fast(node, &streams, "the reader has gone")
+}
+
+/// What Suricata does at its start.
+fn bind_queue() -> Result<Requests> {
+    const CONFIGURE_QUEUE: u16 = 3 << 8 | 2;
+    const COMMAND: u16 = 1;
+    const BIND: [u8; 4] = [1, 0, 0, 0];
+    let (mut socket, mut batch) = (Requests::open(NETLINK_NETFILTER as isize)?, Writer::default());
+    batch.message(CONFIGURE_QUEUE, F_ACK, socket.next_seq(), |w| {
+        header(w, 0, 0);
+        w.attr(COMMAND, &BIND);
+    });
+    let refused = socket.send(&batch)?;
+    ensure!(refused.is_empty(), "{refused:?}");
+    Ok(socket)
+}
+
+#[test]
 fn a_new_rule_of_another_program_holds_at_once() -> Result {
     let cluster = Cluster::builder().nodes(1).start()?;
     let (node, pods) = (cluster.node(1), cluster.add_pods(2)?);
@@ -62,7 +96,7 @@ fn a_new_rule_of_another_program_holds_at_once() -> Result {
 }
 
 /// The socket that tcpdump opens.
-fn capture_at(device: &str) -> Result<OwnedFd> {
+pub(super) fn capture_at(device: &str) -> Result<OwnedFd> {
     let all = SockProtocol::EthAll;
     let capture = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, all)?;
     let mut found = getifaddrs()?.filter(|found| found.interface_name == device);

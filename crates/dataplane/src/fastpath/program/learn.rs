@@ -4,8 +4,8 @@ use weft_proto::names::VNI;
 
 use super::{
     ARRIVAL_KEY, AT, AT_REST, COARSE_TIME, DEVICE, INCOMING_DEVICE, MARK, Maps, NEXT, Side,
-    TUNNEL_OVER_IPV6, copy, copy_words, find_place, hash, look_up, read_tuple, unless_equal,
-    unless_valid,
+    TUNNEL_OVER_IPV6, UDP_HEADER, copy, copy_words, find_frame, find_place, hash, look_up,
+    read_tuple, unless_equal, unless_valid,
 };
 use crate::fastpath::asm::Size::{B2, B4, B8};
 use crate::fastpath::asm::{Alu, Asm, If, R0, R1, R2, R3, R4, R6, R7, R8, R9, R10};
@@ -26,7 +26,8 @@ pub(in crate::fastpath) fn learn(maps: Maps, layout: Layout, side: Side) -> Vec<
         .store(B2, R10, AT + layout.translated(), R2)
         .mov(R1, 0)
         .store(B4, R6, MARK, R1);
-    read_tuple(asm, layout, leaving, INCOMING_DEVICE);
+    find_frame(asm, layout.ports() + UDP_HEADER, "other");
+    read_tuple(asm, layout, leaving, (R6, INCOMING_DEVICE));
     asm.jump(If::Not, R9, 0, "ordinary");
     read_arrival(asm, maps, layout);
     copy(asm, (R10, leaving + layout.device()), (R6, DEVICE), 4);
@@ -97,7 +98,7 @@ fn read_tunnel(asm: &mut Asm, layout: Layout) {
 /// Puts the entry, which is learned at the time in `R9`, in the table, unless another flow uses its
 /// place.
 fn write_entry(asm: &mut Asm, maps: Maps, layout: Layout) {
-    find_place(asm, maps, layout);
+    find_place(asm, maps, layout, AT);
     unless_equal(asm, (R10, AT), (R8, 0), layout.tuple(), "another");
     asm.go("write")
         .label("another")
@@ -108,7 +109,7 @@ fn write_entry(asm: &mut Asm, maps: Maps, layout: Layout) {
         .mov(R1, 0)
         .store(B8, R8, layout.bytes(), R1)
         .label("write");
-    hash(asm, layout.check());
+    hash(asm, AT, layout.check());
     copy_words(asm, (R8, 0), (R10, AT), layout.check());
     asm.store(B8, R8, layout.check(), R0).map_value(R1, maps.state);
     asm.store(B8, R1, State::Learned as i16, R9);

@@ -1,4 +1,4 @@
-//! The two programs of the fast path, each for packets of one IP family.
+//! The programs of the fast path, each for packets of one IP family.
 //!
 //! [`take`] looks at what comes in from a pod or a tunnel: a packet of a known flow goes straight to
 //! where it goes. [`learn`] looks at what leaves by the ordinary way, and enters the flow if a rule of
@@ -7,28 +7,44 @@
 //! A service's packet leaves with other addresses than it came with. So `take` keeps the key of the
 //! last packet that it let pass on each processor, the *arrival*, and `learn` finds it there.
 //!
-//! In both, `R6` is the packet's description, `R7` its first byte, and an entry lies on the stack.
+//! Two more are on the device between the nodes, and let small packets skip the tunnel's device as well:
+//! [`encapsulate`] and [`decapsulate`].
+//!
+//! In all, `R6` is the packet's description, `R7` its first byte, and an entry lies on the stack.
 
+mod decapsulate;
+mod encapsulate;
 mod learn;
 mod take;
 
+use std::time::Duration;
+
 use weft_proto::Family;
 
+pub(super) use self::decapsulate::decapsulate;
+pub(super) use self::encapsulate::learn_outer;
 pub(super) use self::learn::learn;
 pub(super) use self::take::take;
 use super::asm::Size::{B1, B2, B4, B8};
 use super::asm::{Alu, Asm, If, R0, R1, R2, R3, R6, R7, R8, R9, R10, Reg};
-use super::layout::{ETHERTYPE, FRAGMENT, IP, Layout, State, TABLE_BITS, UDP_BIT, ethertype};
+use super::layout::{
+    ETHERTYPE, FRAGMENT, IP, Layout, State, TABLE_BITS, UDP_BIT, ethertype, nanoseconds,
+};
 
 /// `struct __sk_buff`.
 const LENGTH: i16 = 0;
+const PACKET_TYPE: i16 = 4;
 const MARK: i16 = 8;
+const HAS_VLAN: i16 = 20;
+const PRIORITY: i16 = 32;
 const INCOMING_DEVICE: i16 = 36;
 const DEVICE: i16 = 40;
 const DATA: i16 = 76;
 const DATA_END: i16 = 80;
 const SEGMENT: i16 = 176;
 
+const VERSION_4_NO_OPTIONS: i32 = 0x45;
+const MORE_OR_OFFSET: u16 = 0x3fff;
 const UDP_HEADER: i16 = 8;
 const TCP: i32 = 6;
 const UDP: i32 = 17;
@@ -38,21 +54,25 @@ const RST: i32 = 4;
 
 /// Functions of the kernel.
 const MAP_LOOKUP: i32 = 1;
+const CHANGE_ROOM: i32 = 50;
 const COARSE_TIME: i32 = 160;
 
 /// "Not my business": the packet goes on.
 const NEXT: i32 = -1;
 const TUNNEL_OVER_IPV6: i32 = 1;
 
-/// On the stack: the entry, an index for a map, and 48 bytes for a header or the key of a tunnel.
-const AT: i16 = -136;
-const AT_INDEX: i16 = AT - 8;
-const AT_REST: i16 = AT_INDEX - 48;
+/// On the stack: the entry, the time, an index for a map, and 72 bytes for headers or the key of a tunnel.
+const AT: i16 = -Layout::of(Family::V6).bytes();
+const AT_NOW: i16 = AT - 8;
+const AT_INDEX: i16 = AT_NOW - 8;
+const AT_REST: i16 = AT_INDEX - 72;
 
 /// An arrival: the first four bytes of the IP header, the four after the ports, and the key. The
 /// former tell the packet from others, and show whether a rule has changed its traffic class.
 const ARRIVAL_KEY: i16 = 8;
-pub(super) const ARRIVAL_SIZE: u32 = (ARRIVAL_KEY + Layout::of(Family::V6).tuple()) as u32;
+/// Behind it lies the processor's *departure*, which [`encapsulate`] explains.
+const DEPARTURE: i16 = ARRIVAL_KEY + Layout::of(Family::V6).tuple();
+pub(super) const ARRIVAL_SIZE: u32 = DEPARTURE as u32 + 24;
 
 /// The numbers of the maps in their bundle.
 #[derive(Debug, Clone, Copy)]
@@ -71,18 +91,22 @@ pub(super) enum Side {
     Tunnel,
 }
 
-/// Writes the packet's tuple at `to` on the stack, with the device in this field of its description.
-/// Then `R9` has the packet's FIN, SYN and RST. All but whole packets of TCP and UDP without IP options
-/// go to "other".
-fn read_tuple(asm: &mut Asm, layout: Layout, to: i16, device: i16) {
-    const VERSION_4_NO_OPTIONS: i32 = 0x45;
-    const MORE_OR_OFFSET: u16 = 0x3fff;
-    asm.load(B4, R7, R6, DATA)
-        .load(B4, R8, R6, DATA_END)
-        .address(R1, R7, layout.ports() + UDP_HEADER)
-        .jump(If::Greater, R1, R8, "other")
-        .load(B2, R1, R7, ETHERTYPE)
-        .jump(If::Not, R1, i32::from(ethertype(layout.family).to_be()), "other");
+/// `R7` becomes the packet's first byte and `R8` its end. Jumps if there are not so many between.
+fn find_frame(asm: &mut Asm, length: i16, label: &'static str) {
+    asm.load(B4, R7, R6, DATA).load(B4, R8, R6, DATA_END);
+    asm.address(R1, R7, length).jump(If::Greater, R1, R8, label);
+}
+
+/// Writes the tuple of the frame from `R7` to `R8` at `to` on the stack, with the device that is found
+/// at `device`. Then `R9` has its FIN, SYN and RST. All but whole packets of TCP and UDP without IP
+/// options go to "other".
+fn read_tuple(asm: &mut Asm, layout: Layout, to: i16, device: (Reg, i16)) {
+    asm.load(B2, R1, R7, ETHERTYPE).jump(
+        If::Not,
+        R1,
+        i32::from(ethertype(layout.family).to_be()),
+        "other",
+    );
     if layout.family == Family::V4 {
         asm.load(B1, R1, R7, IP)
             .jump(If::Not, R1, VERSION_4_NO_OPTIONS, "other")
@@ -90,7 +114,7 @@ fn read_tuple(asm: &mut Asm, layout: Layout, to: i16, device: i16) {
             .jump(If::Any, R1, i32::from(MORE_OR_OFFSET.to_be()), "other");
     }
     copy(asm, (R10, to), (R7, layout.source), layout.device());
-    asm.load(B4, R2, R6, device)
+    asm.load(B4, R2, device.0, device.1)
         .load(B1, R3, R7, layout.protocol)
         .jump(If::Equal, R3, TCP, "tcp")
         .jump(If::Not, R3, UDP, "other")
@@ -127,15 +151,15 @@ fn unless_equal(asm: &mut Asm, a: (Reg, i16), b: (Reg, i16), length: i16, label:
     }
 }
 
-/// `R0` becomes a hash of the first bytes of the entry on the stack. By `R1` and `R2`.
-fn hash(asm: &mut Asm, length: i16) {
+/// `R0` becomes a hash of these bytes of the stack. By `R1` and `R2`.
+fn hash(asm: &mut Asm, from: i16, length: i16) {
     /// 2 to the power of 64, divided by the golden ratio.
     const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
     asm.number(R2, FACTOR).mov(R0, R2);
     for at in (0..length).step_by(8) {
         // A product carries changes upwards only.
         asm.mov(R1, R0).alu(Alu::Shr, R1, 32).alu(Alu::Xor, R0, R1);
-        asm.load(B8, R1, R10, AT + at).alu(Alu::Xor, R0, R1).alu(Alu::Mul, R0, R2);
+        asm.load(B8, R1, R10, from + at).alu(Alu::Xor, R0, R1).alu(Alu::Mul, R0, R2);
     }
 }
 
@@ -149,9 +173,9 @@ fn look_up(asm: &mut Asm, map: i32, missing: &'static str) {
         .mov(R8, R0);
 }
 
-/// `R8` becomes the place in the table for the key on the stack.
-fn find_place(asm: &mut Asm, maps: Maps, layout: Layout) {
-    hash(asm, layout.tuple());
+/// `R8` becomes the place in the table for the key at `key` on the stack.
+fn find_place(asm: &mut Asm, maps: Maps, layout: Layout, key: i16) {
+    hash(asm, key, layout.tuple());
     asm.alu(Alu::Shr, R0, 64 - TABLE_BITS);
     look_up(asm, maps.flows, "ordinary");
 }
@@ -163,4 +187,10 @@ fn unless_valid(asm: &mut Asm, maps: Maps) {
         .jump(If::AtLeast, R2, R9, "ordinary")
         .load(B8, R2, R1, State::Until as i16)
         .jump(If::Greater, R9, R2, "ordinary");
+}
+
+/// Jumps by how the age of the time in `R0` compares with `age`. By `R1` and `R2`.
+fn jump_by_age(asm: &mut Asm, when: If, age: Duration, label: &'static str) {
+    asm.load(B8, R1, R10, AT_NOW).alu(Alu::Sub, R1, R0).number(R2, nanoseconds(age));
+    asm.jump(when, R1, R2, label);
 }

@@ -5,23 +5,21 @@ use weft_proto::Family;
 use weft_proto::names::VNI;
 
 use super::{
-    ARRIVAL_KEY, AT, AT_REST, COARSE_TIME, DATA_END, DEVICE, LENGTH, Maps, NEXT, SEGMENT, SYN,
-    TUNNEL_OVER_IPV6, UDP, UDP_HEADER, copy, copy_words, find_place, hash, look_up, read_tuple,
-    unless_equal, unless_valid,
+    ARRIVAL_KEY, AT, AT_NOW, AT_REST, COARSE_TIME, DATA_END, DEVICE, LENGTH, Maps, NEXT, SEGMENT,
+    SYN, TUNNEL_OVER_IPV6, UDP, UDP_HEADER, copy, copy_words, encapsulate, find_frame, find_place,
+    hash, jump_by_age, look_up, read_tuple, unless_equal, unless_valid,
 };
 use crate::apply::HOP_LIMIT;
 use crate::fastpath::asm::Size::{B1, B2, B4, B8};
 use crate::fastpath::asm::{Alu, Asm, If, R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, R10};
-use crate::fastpath::layout::{
-    CHECKSUM, ETHERTYPE, FRAGMENT, FRESH, IP, Layout, State, Way, nanoseconds,
-};
+use crate::fastpath::layout::{CHECKSUM, ETHERTYPE, FRAGMENT, FRESH, IP, Layout, State, Way};
 
 /// Functions of the kernel.
 const STORE_BYTES: i32 = 9;
 const REPLACE_IP_CHECKSUM: i32 = 10;
 const REPLACE_TRANSPORT_CHECKSUM: i32 = 11;
 const SET_TUNNEL_KEY: i32 = 21;
-const REDIRECT: i32 = 23;
+pub(super) const REDIRECT: i32 = 23;
 const CHECKSUM_DIFFERENCE: i32 = 28;
 const CHANGE_TYPE: i32 = 32;
 const REDIRECT_BY_ROUTE: i32 = 152;
@@ -32,11 +30,12 @@ const REDIRECT_PEER: i32 = 155;
 const RECOMPUTE_CHECKSUM: i32 = 1;
 
 /// The program.
-pub(in crate::fastpath) fn take(maps: Maps, layout: Layout) -> Vec<[u8; 8]> {
+pub(in crate::fastpath) fn take(maps: Maps, layout: Layout, vxlan_port: u16) -> Vec<[u8; 8]> {
     let asm = &mut Asm::default();
     asm.mov(R6, R1);
-    read_tuple(asm, layout, AT, DEVICE);
-    find_place(asm, maps, layout);
+    find_frame(asm, layout.ports() + UDP_HEADER, "other");
+    read_tuple(asm, layout, AT, (R6, DEVICE));
+    find_place(asm, maps, layout, AT);
     unless_equal(asm, (R10, AT), (R8, 0), layout.tuple(), "ordinary");
     asm.jump(If::Not, R9, 0, "turn");
     read_entry(asm, maps, layout);
@@ -45,13 +44,9 @@ pub(in crate::fastpath) fn take(maps: Maps, layout: Layout) -> Vec<[u8; 8]> {
         .load(B2, R1, R10, AT + layout.way())
         .jump(If::Equal, R1, Way::Pod as i32, "fits");
     unless_fitting(asm, maps, layout);
-    asm.label("fits").load(B4, R1, R6, LENGTH).alu(Alu::Sub, R1, i32::from(IP));
-    asm.atomic_add(R8, layout.bytes(), R1);
-    rewrite(asm, layout);
-    asm.load(B2, R1, R10, AT + layout.translated()).jump(If::Equal, R1, 0, "send");
-    translate(asm, layout);
-    asm.label("send");
-    send(asm, layout);
+    asm.label("fits");
+    forward(asm, layout);
+    send(asm, maps, layout, vxlan_port);
     // A connection begins or ends. The next one with these ports may lead elsewhere, or be forbidden.
     asm.label("turn")
         .mov(R1, 0)
@@ -72,24 +67,27 @@ pub(in crate::fastpath) fn take(maps: Maps, layout: Layout) -> Vec<[u8; 8]> {
     asm.label("next").exit(NEXT).build()
 }
 
-/// Completes the entry on the stack from `R8`. One that does not count goes to "ordinary".
-fn read_entry(asm: &mut Asm, maps: Maps, layout: Layout) {
+/// Completes the entry on the stack from `R8`, and notes the time. One that does not count goes to
+/// "ordinary".
+pub(super) fn read_entry(asm: &mut Asm, maps: Maps, layout: Layout) {
     let rest = layout.tuple();
-    copy_words(asm, (R10, AT + rest), (R8, rest), layout.check() - rest);
-    hash(asm, layout.check());
-    asm.load(B8, R1, R8, layout.check()).jump(If::Not, R0, R1, "ordinary").load(
-        B8,
-        R9,
-        R10,
-        AT + layout.learned(),
-    );
+    copy_words(asm, (R10, AT + rest), (R8, rest), layout.outer() - rest);
+    hash(asm, AT, layout.check());
+    asm.load(B8, R1, R10, AT + layout.check()).jump(If::Not, R0, R1, "ordinary");
+    asm.load(B8, R9, R10, AT + layout.learned());
     unless_valid(asm, maps);
-    asm.call(COARSE_TIME).alu(Alu::Sub, R0, R9).number(R1, nanoseconds(FRESH)).jump(
-        If::Greater,
-        R0,
-        R1,
-        "ordinary",
-    );
+    asm.call(COARSE_TIME).store(B8, R10, AT_NOW, R0).mov(R0, R9);
+    jump_by_age(asm, If::Greater, FRESH, "ordinary");
+}
+
+/// Counts the packet for the entry in `R8`, and changes it as the ordinary way would. `R9`: its hop limit.
+pub(super) fn forward(asm: &mut Asm, layout: Layout) {
+    asm.load(B4, R1, R6, LENGTH).alu(Alu::Sub, R1, i32::from(IP));
+    asm.atomic_add(R8, layout.bytes(), R1);
+    rewrite(asm, layout);
+    asm.load(B2, R1, R10, AT + layout.translated()).jump(If::Equal, R1, 0, "forwarded");
+    translate(asm, layout);
+    asm.label("forwarded");
 }
 
 /// Who sends more than the tunnel takes must hear of it: such packets go to "ordinary".
@@ -122,7 +120,7 @@ fn unless_fitting(asm: &mut Asm, maps: Maps, layout: Layout) {
 
 /// Writes bytes from the stack into the frame. By a call, since that copies no packet whose data
 /// another holds too, as TCP does with all.
-fn store(asm: &mut Asm, to: i16, from: i16, length: i16, flags: i32) {
+pub(super) fn store(asm: &mut Asm, to: i16, from: i16, length: i16, flags: i32) {
     asm.mov(R1, R6)
         .mov(R2, i32::from(to))
         .address(R3, R10, from)
@@ -186,26 +184,33 @@ fn translate(asm: &mut Asm, layout: Layout) {
 }
 
 /// Ends the program: the packet goes the way of the entry.
-fn send(asm: &mut Asm, layout: Layout) {
-    const TO_THIS_HOST: i32 = 0;
-    let redirect = |asm: &mut Asm, function| {
-        asm.load(B4, R1, R10, AT + layout.tuple() + layout.device());
-        asm.mov(R2, 0).mov(R3, 0).mov(R4, 0).call(function).end();
-    };
-    asm.load(B2, R9, R10, AT + layout.way()).jump(If::Equal, R9, Way::Pod as i32, "pod").jump(
-        If::Equal,
-        R9,
-        Way::Routed as i32,
-        "routed",
-    );
+fn send(asm: &mut Asm, maps: Maps, layout: Layout, vxlan_port: u16) {
+    asm.load(B2, R9, R10, AT + layout.way())
+        .jump(If::Equal, R9, Way::Pod as i32, "pod")
+        .jump(If::Equal, R9, Way::Routed as i32, "routed")
+        .jump(If::Equal, R9, Way::Tunnel6 as i32, "device");
+    encapsulate::send(asm, maps, layout, vxlan_port);
+    asm.label("device");
     set_tunnel_key(asm, layout);
-    redirect(asm, REDIRECT);
+    redirect(asm, layout, REDIRECT);
     asm.label("routed");
-    redirect(asm, REDIRECT_BY_ROUTE);
-    asm.label("pod").mov(R1, R6).mov(R2, TO_THIS_HOST).call(CHANGE_TYPE);
+    redirect(asm, layout, REDIRECT_BY_ROUTE);
+    asm.label("pod").load(B8, R1, R10, AT_NOW).store(B8, R8, layout.passed(), R1);
+    deliver(asm, layout);
+}
+
+/// Ends the program: the packet goes to the pod of the entry.
+pub(super) fn deliver(asm: &mut Asm, layout: Layout) {
+    const TO_THIS_HOST: i32 = 0;
+    asm.mov(R1, R6).mov(R2, TO_THIS_HOST).call(CHANGE_TYPE);
     // Before Linux 6.7 a pod's interface does not count what it gets so, and the kubelet's metrics
     // would show no traffic.
-    redirect(asm, if linux::version() >= [6, 7, 0] { REDIRECT_PEER } else { REDIRECT });
+    redirect(asm, layout, if linux::version() >= [6, 7, 0] { REDIRECT_PEER } else { REDIRECT });
+}
+
+fn redirect(asm: &mut Asm, layout: Layout, function: i32) {
+    asm.load(B4, R1, R10, AT + layout.tuple() + layout.device());
+    asm.mov(R2, 0).mov(R3, 0).mov(R4, 0).call(function).end();
 }
 
 /// The tunnel of the entry, whose way is in `R9`, as the routes have it.

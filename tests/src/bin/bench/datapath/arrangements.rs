@@ -7,6 +7,8 @@ use anyhow::{Context, Result};
 use weft_lab::netns::Netns;
 use weft_tests::{Cluster, Node, wait_until};
 
+/// As the table calls the nodes' own network.
+pub(crate) const UNDERLAY: &str = "underlay";
 /// VXLAN over 1500 bytes.
 const MTU: u16 = 1450;
 /// Where routed pods think their gateway is; their node answers for it.
@@ -42,7 +44,7 @@ pub(crate) fn underlay() -> Result<Arrangement> {
         to: cluster.node(2).netns(),
         address: cluster.node(2).plan.address,
     };
-    Ok(Arrangement { name: "underlay", near: None, far, _cluster: cluster })
+    Ok(Arrangement { name: UNDERLAY, near: None, far, _cluster: cluster })
 }
 
 /// The real agents and the real shim.

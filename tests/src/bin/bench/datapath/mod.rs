@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use weft_tests::ratios::{self, Ratio, Wanted};
 
-use self::arrangements::{Arrangement, Outside, Path};
+use self::arrangements::{Arrangement, Outside, Path, UNDERLAY};
 use self::load::{Load, Server};
 
 /// Least, median, greatest.
@@ -126,7 +126,20 @@ fn judge(lines: &[Line]) -> Vec<Ratio> {
             });
         }
     }
+    all.extend(lines.iter().filter_map(of_underlay));
     all
+}
+
+/// Round trips between nodes over those without a pod network.
+fn of_underlay(Line { load, columns, .. }: &Line) -> Option<Ratio> {
+    let underlay = columns.iter().find(|column| column.name == UNDERLAY)?;
+    matches!(load, Load::TcpRr | Load::UdpRr).then(|| Ratio {
+        name: format!("weft_over_underlay_{}", load.name().0.to_lowercase()),
+        what: format!("two nodes, {}: weft / {UNDERLAY}", load.name().0),
+        rounds: underlay.shares[0].clone(),
+        wanted: Wanted::AtLeast(0.65),
+        slack: load.noise().1,
+    })
 }
 
 fn print(lines: &[Line], rounds: usize) {
