@@ -20,6 +20,7 @@
 #                                 LONG=1: built for speed first
 #   make sim-mutants              broken on purpose: does the simulator notice?
 #   make test-encryption          packets through WireGuard, on Debian's kernel in a virtual machine
+#   make test-cards               the fast path over emulated network cards, with their real drivers
 #   make test-arm64               the same programs on an emulated Raspberry Pi
 #   make test-upgrade [FROM=v0.1.0]   the version before beside this one; FROM: revision or directory
 #   make image [ARCH=arm64]       the container image, in target/image; ARCH="amd64 arm64": one
@@ -59,7 +60,7 @@ SUDO := sudo -E
 export CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER := sudo -E
 endif
 
-.PHONY: programs build lab lab-programs test sim sim-mutants e2e kubernetes bench fuzz image release version fmt lint scripts deny advisories verify clean-lab test-arm64 test-encryption test-upgrade upgrade-fixture
+.PHONY: programs build lab lab-programs test sim sim-mutants e2e kubernetes bench fuzz image release version fmt lint scripts deny advisories verify clean-lab test-arm64 test-cards test-encryption test-upgrade upgrade-fixture
 .PHONY: pictures bench-ui
 
 # With --workspace, the crates have the same features as in `build`, and none is built twice.
@@ -96,15 +97,19 @@ test:
 	    set -x; bash tests/run.sh '$(CARGO_TEST)' $(ARGS); \
 	fi
 
+test-encryption: IN_VM := encryption:: nat::
+test-cards: IN_VM := fast_path::cards
+test-cards: export VM_KERNEL ?= linux-image-6.12-amd64
+test-cards: export VM_CARDS ?= virtio-net-pci e1000 e1000e vmxnet3
 # The kernel of this machine may lack WireGuard. ARGS=in_the_clear: what has this in its name.
-test-encryption:
+test-encryption test-cards:
 	@bash tests/setup.sh test
 	@bash tests/setup.sh vm
 	@$(MAKE) --no-print-directory build
 	@program=$$($(CARGO_TEST) --test system --no-run --message-format=json-render-diagnostics | \
 	        sed -n '/"kind":\["test"\]/s/.*"executable":"\([^"]*\)".*/\1/p') && \
 	    [ -n "$$program" ] && set -x && bash tests/vm/run.sh "$$program" \
-	    $(or $(ARGS),encryption:: nat::) --ignored --nocapture --test-threads 1
+	    $(or $(ARGS),$(IN_VM)) --ignored --nocapture --test-threads 1
 
 # ARGS: options of `agent lab`.
 test-arm64: ARM64 := target/aarch64-unknown-linux-gnu/release

@@ -2,10 +2,12 @@
 # Runs a command on Debian's kernel, for tests of what the kernel or the processor of this machine
 # may lack:
 #   tests/vm/run.sh COMMAND...    VM_MEMORY=2G, VM_ARCH=arm64, VM_CLOCK=instructions
+#   VM_KERNEL=linux-image-6.12-amd64   another of Debian's kernels, by its meta package
+#   VM_CARDS="e1000e vmxnet3"          two network cards of each of QEMU's models, with a cable between
 # The command runs as root in a virtual machine that has this machine's files, environment and
 # directory; on arm64 those of Debian instead, and of this machine the checkout alone. What it
 # writes is gone afterwards, but for the agents' logs in target/weft-logs.
-# The kernel is kept in WEFT_CACHE/linux, with arm64's files in WEFT_CACHE/arm64; remove that to get
+# The kernel is kept in WEFT_CACHE/linux*, with arm64's files in WEFT_CACHE/arm64; remove that to get
 # the present ones.
 # KVM is not used: where this machine is a virtual one itself, it may hang. So times in there tell
 # mostly how slow the emulation is. With VM_CLOCK=instructions they are those of one processor that
@@ -16,6 +18,7 @@ checkout=$(cd "$here/../.." && pwd)
 cache=${WEFT_CACHE:-$HOME/.cache/weft}
 logs=$checkout/target/weft-logs
 arch=${VM_ARCH:-amd64}
+meta=${VM_KERNEL:-linux-image-amd64}
 
 die() {
     echo "virtual machine: $*" >&2
@@ -60,8 +63,8 @@ get_arm64() {
 
 get_kernel() {
     local package
-    package=$(apt-cache depends linux-image-amd64 | sed -n 's/.*Depends: \(linux-image-[0-9]\)/\1/p') ||
-        die "there is no package linux-image-amd64: this needs Debian on x86_64; there, run \`apt-get update\`"
+    package=$(apt-cache depends "$meta" | sed -n 's/.*Depends: \(linux-image-[0-9]\)/\1/p') ||
+        die "there is no package $meta: this needs Debian on x86_64; there, run \`apt-get update\`"
     mkdir -p "${kernel%/*}"
     new=$(mktemp -d "$kernel.XXXXXX")
     trap 'rm -rf "$new"' EXIT
@@ -82,7 +85,7 @@ get_kernel() {
 PATH=$PATH:/usr/sbin:/sbin
 case $arch in
 amd64)
-    kernel=$cache/linux
+    kernel=$cache/${VM_KERNEL:-linux}
     files=/ modules=$kernel/lib/modules outside=
     busybox=$(command -v busybox) console=ttyS0
     qemu=(qemu-system-x86_64 -machine q35 -cpu max)
@@ -106,6 +109,13 @@ real) qemu+=(-accel "tcg,thread=multi" -smp "$(nproc)") ;;
 instructions) qemu+=(-accel tcg -smp 1 -icount shift=0 -rtc clock=vm) ;;
 *) die "VM_CLOCK=$VM_CLOCK is unknown; there are real and instructions" ;;
 esac
+cable=0
+for model in ${VM_CARDS:-}; do
+    cable=$((cable + 1))
+    for end in a b; do
+        qemu+=(-netdev "hubport,id=$end$cable,hubid=$cable" -device "$model,netdev=$end$cable,romfile=")
+    done
+done
 image=$(echo "$kernel"/boot/vmlinuz-*)
 release=${image##*/vmlinuz-}
 

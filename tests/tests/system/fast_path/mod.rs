@@ -1,6 +1,7 @@
 //! Busy connections skip the host's network stack: only those that may, and nobody notices but the
 //! clock.
 
+mod cards;
 mod others;
 mod policy;
 mod tracking;

@@ -1,0 +1,100 @@
+//! What a veth does not show: drivers that leave headers in pages, checksums of hardware, and IPsec.
+
+use std::collections::BTreeMap;
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+use weft_tests::stream::{Steady, bulk};
+use weft_tests::{Cluster, Result};
+
+use super::underlay::{Flow, PACKETS, assert_undamaged, echoes, passing, wait_skipped};
+
+fn run(command: &str) -> Result {
+    ensure!(Command::new("sh").args(["-c", command]).status()?.success(), "{command}");
+    Ok(())
+}
+
+/// The machine's network cards, by driver.
+fn cards() -> Result<BTreeMap<String, Vec<String>>> {
+    // Elsewhere they are somebody's way into the machine.
+    ensure!(std::fs::read_to_string("/proc/cmdline")?.contains("weft.vm"), "run make test-cards");
+    run(
+        "modprobe -abq $(cat /sys/bus/pci/devices/*/modalias /sys/bus/virtio/devices/*/modalias); true",
+    )?;
+    let mut found = BTreeMap::<_, Vec<_>>::new();
+    for device in std::fs::read_dir("/sys/class/net")? {
+        let device = device?;
+        let Ok(driver) = std::fs::read_link(device.path().join("device/driver")) else { continue };
+        let driver = driver.file_name().context("no driver")?.to_string_lossy().into_owned();
+        found.entry(driver).or_default().push(device.file_name().to_string_lossy().into_owned());
+    }
+    Ok(found)
+}
+
+#[test]
+#[ignore = "needs network cards: make test-cards"]
+fn network_cards_carry_what_skips_the_tunnels_device() -> Result {
+    let all = cards()?;
+    ensure!(!all.is_empty(), "there are no cards");
+    for (driver, pair) in all {
+        let builder = Cluster::builder().nodes(2).range("10.32.0.0/12,fd00:10::/48");
+        let mut cluster = builder.stopped().start()?;
+        for (number, card) in (1..).zip(&pair) {
+            let node = cluster.node_mut(number);
+            run(&format!("ip link set {card} name card netns {}", node.netns().name()))?;
+            let address = node.plan.address;
+            node.netns().ip(&format!(
+                "link del eth0\naddress add {address}/24 dev card\nlink set card up\n"
+            ))?;
+            node.start()?;
+        }
+        cluster.wait_ready()?;
+        let (node, pods) = (cluster.node(1), cluster.add_pods(1)?);
+        cluster.assert_reachable(&pods)?;
+        for offloads in ["on", "off"] {
+            for node in cluster.nodes() {
+                node.exec(&["ethtool", "-K", "card", "gro", offloads, "tx", offloads])?;
+            }
+            for address in pods[1].result.addresses().iter().map(ipnet::IpNet::addr) {
+                let what = format!("{driver}, offloads {offloads}, to {address}:");
+                let flow = Flow::new(&pods[0], &pods[1], address)?;
+                wait_skipped(node, &format!("{what} UDP"), || flow.small())?;
+                let stream =
+                    Steady::start_in(&pods[0].netns(), &pods[1].netns(), (address, 0).into())?;
+                wait_skipped(node, &format!("{what} TCP"), || echoes(&stream))?;
+                stream.stop()?;
+            }
+            bulk(&pods[0], &pods[1], 2 << 20)?;
+        }
+        pods.iter().try_for_each(assert_undamaged)?;
+        println!("{driver}: well");
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs IPsec: make test-cards"]
+fn no_packet_skips_the_hosts_ipsec() -> Result {
+    let cluster = Cluster::builder().nodes(2).start()?;
+    let pods = cluster.add_pods(1)?;
+    cluster.assert_reachable(&pods)?;
+    let flow = Flow::new(&pods[0], &pods[1], pods[1].address())?;
+    wait_skipped(cluster.node(1), "a flow in the clear", || flow.small())?;
+    let [one, two] = [1, 2].map(|number| cluster.node(number).plan.address);
+    let key = "42".repeat(20);
+    for (number, own, other) in [(1, one, two), (2, two, one)] {
+        for (from, to, way) in [(own, other, "out"), (other, own, "in")] {
+            cluster.node(number).netns().ip(&format!(
+                "xfrm state add src {from} dst {to} proto esp spi 1 aead rfc4106(gcm(aes)) 0x{key} 128\n\
+                 xfrm policy add src {from} dst {to} proto udp dport 6784 dir {way} tmpl proto esp\n"
+            ))?;
+        }
+    }
+    // Long enough for what is learned to expire.
+    std::thread::sleep(std::time::Duration::from_millis(1100));
+    for _ in 0..5 {
+        let packets = passing(cluster.node(1), || flow.small())?;
+        ensure!(packets.iter().all(|packets| *packets >= PACKETS), "{packets:?}");
+    }
+    Ok(())
+}
