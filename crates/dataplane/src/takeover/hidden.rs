@@ -4,13 +4,16 @@
 //! The kernel notes by which device the first packet of such a connection left, and ends the connection
 //! when another packet leaves by another device: when a pod's device leaves its bridge, or another node
 //! is reached by weft's tunnel. Made anew, with the same addresses and ports, a connection is bound to
-//! no device. That takes some microseconds, in which a packet of it may be refused.
+//! no device. That takes some microseconds, in which a packet of it may be lost.
 
 use ipnet::IpNet;
+use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_netlink::UDP;
-use weft_netlink::codec::{F_ACK, F_CREATE, Writer, attr, be32};
+use weft_netlink::codec::{F_ACK, F_APPEND, F_CREATE, Writer, attr, be32};
 use weft_netlink::conntrack::{GET, Name, name, source};
-use weft_netlink::nft::batch::header;
+use weft_netlink::nft::batch::{Batch, NEWCHAIN, NEWRULE, NEWTABLE, header, new_chain};
+use weft_netlink::nft::expr::{DROP, Rule};
+use weft_netlink::nft::types::Hook;
 use weft_netlink::socket::{Refused, Requests};
 use weft_proto::Family;
 
@@ -44,11 +47,36 @@ fn free_of(netfilter: &mut Requests, family: Family, to: &[IpNet]) -> Result<usi
             found.extend(name(body).zip(successor(body)));
         }
     })?;
+    let _guard = if found.is_empty() { None } else { drop_strays() };
     for piece in found.chunks(PIECE) {
         let batch = replace(netfilter.next_seq(), family, piece);
         netfilter.send(&batch)?;
     }
     Ok(found.len())
+}
+
+/// Until the socket is closed, packets from the middle of a connection that the kernel does not know are
+/// dropped, and so sent again. Else they would get another port or none, and a reset for an answer.
+fn drop_strays() -> Option<Requests> {
+    /// The table goes with its socket, also if the agent is killed. Linux 5.12 has it.
+    const OWNED: u32 = 2;
+    const AFTER_TRACKING: i32 = -199;
+    let mut socket = Requests::open(NETLINK_NETFILTER).ok()?;
+    let mut batch = Batch::new(&mut socket, "weft-takeover");
+    batch.add(NEWTABLE, F_CREATE, |w| w.attr_be32(2, OWNED));
+    for (chain, hook) in [("prerouting", 0), ("output", 3)] {
+        let hook = Hook { kind: "filter".to_owned(), hook, priority: AFTER_TRACKING };
+        batch.add(NEWCHAIN, F_CREATE, |w| new_chain(w, chain, Some(&hook)));
+        for unknown in [Rule::default().beginning(), Rule::default().invalid()] {
+            batch.add(NEWRULE, F_CREATE | F_APPEND, |w| {
+                w.attr_str(2, chain);
+                w.nest(4, |w| w.raw(&unknown.tcp_not_opening().verdict(DROP, None).build()));
+            });
+        }
+    }
+    let made = batch.commit();
+    made.inspect_err(|error| tracing::debug!(%error, "a busy connection may be reset")).ok()?;
+    Some(socket)
 }
 
 /// One request after the other: the shorter a connection is unknown, the better.

@@ -162,6 +162,47 @@ fn who_comes_by_a_node_port_stays_connected() {
     }
 }
 
+/// For a moment the kernel does not know it.
+#[test]
+fn a_busy_connection_outlasts_being_made_anew() {
+    let (node, outside) = (Ns::new("anew"), Ns::new("busy"));
+    node.sh(&format!(
+        "ip link add cni0 type bridge && ip addr add 10.244.1.1/24 dev cni0 && ip link set cni0 up
+         ip link add eth0 type veth peer name eth0 netns {} && ip link set eth0 up
+         ip addr add 192.0.2.1/24 dev eth0; echo 1 >/proc/sys/net/ipv4/ip_forward
+         iptables-nft -t nat -A PREROUTING -p tcp --dport 30080 -j DNAT --to 10.244.1.10:80
+         iptables-nft -t nat -A POSTROUTING -p tcp --dport 80 -j MASQUERADE --random-fully",
+        outside.name
+    ));
+    outside.sh("ip link set eth0 up && ip addr add 192.0.2.2/24 dev eth0");
+    let (inside, _pod) = pod(&node, "a", "10.244.1.10");
+    let listener = inside.run(|| TcpListener::bind("0.0.0.0:80")).unwrap();
+    let mut client = outside.run(|| TcpStream::connect("192.0.2.1:30080")).unwrap();
+    let mut server = listener.accept().unwrap().0;
+    for end in [&client, &server] {
+        end.set_nodelay(true).unwrap();
+        end.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    }
+    std::thread::scope(|scope| {
+        let freeing = scope.spawn(|| {
+            node.run(|| {
+                let (mut socket, to) = (netfilter().unwrap(), "10.244.1.0/24".parse().unwrap());
+                for _ in 0..20 {
+                    assert_eq!(hidden::free(&mut socket, &[to]).unwrap(), 1);
+                    std::thread::sleep(Duration::from_millis(30));
+                }
+            });
+        });
+        while !freeing.is_finished() {
+            client.write_all(b"there").unwrap();
+            server.read_exact(&mut [0; 5]).unwrap();
+            server.write_all(b"back").unwrap();
+            client.read_exact(&mut [0; 4]).unwrap();
+        }
+    });
+    assert_eq!(node.sh("nft list tables | grep weft; true").trim(), "");
+}
+
 #[test]
 fn routes_without_a_tunnel_go_too() {
     let node = Ns::new("direct");
