@@ -97,7 +97,7 @@ test:
 	    set -x; bash tests/run.sh '$(CARGO_TEST)' $(ARGS); \
 	fi
 
-test-encryption: IN_VM := encryption:: nat::
+test-encryption: IN_VM := encryption:: nat::with_encryption
 test-cards: IN_VM := fast_path::cards
 test-cards: export VM_KERNEL ?= linux-image-6.12-amd64
 test-cards: export VM_CARDS ?= virtio-net-pci e1000 e1000e vmxnet3

@@ -218,9 +218,9 @@ fn with_encryption_pods_reach_each_other_through_routers() -> Result {
     Ok(())
 }
 
-/// For the times, run it with `VM_CLOCK=instructions`.
+/// By the real clock, an emulated processor is too slow for ten agents: they take each other for dead.
 #[test]
-#[ignore = "needs WireGuard: make test-encryption"]
+#[ignore = "needs WireGuard: VM_CLOCK=instructions make test-encryption ARGS=pods_of_ten"]
 fn pods_of_ten_nodes_in_four_sites_outlast_their_routers() -> Result {
     let (mut cluster, routers) = wire("require", &THREE_SITES)?;
     let began = Instant::now();
