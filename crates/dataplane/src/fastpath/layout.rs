@@ -96,6 +96,14 @@ impl Layout {
         self.ports() + 13
     }
 
+    pub(super) const fn tcp_checksum(self) -> i16 {
+        self.ports() + 16
+    }
+
+    pub(super) const fn udp_checksum(self) -> i16 {
+        self.ports() + 6
+    }
+
     /// In a tuple.
     pub(super) const fn device(self) -> i16 {
         self.addresses + 4

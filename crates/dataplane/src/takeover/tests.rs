@@ -117,9 +117,8 @@ fn a_bridge_of_all_nodes_answers_for_pods_of_this_one_alone() {
     assert!(!neighbours.contains("10.32.0.70 dev eth0 lladdr"), "{neighbours}");
 }
 
-#[test]
-fn who_comes_by_a_node_port_stays_connected() {
-    let (node, outside) = (Ns::new("port"), Ns::new("out"));
+/// From `outside`, 192.0.2.1:30080 leads to 10.244.1.10:80 behind the bridge, masqueraded.
+fn node_port(node: &Ns, outside: &Ns) {
     node.sh(&format!(
         "ip link add cni0 type bridge && ip addr add 10.244.1.1/24 dev cni0 && ip link set cni0 up
          ip link add eth0 type veth peer name eth0 netns {} && ip link set eth0 up
@@ -129,6 +128,12 @@ fn who_comes_by_a_node_port_stays_connected() {
         outside.name
     ));
     outside.sh("ip link set eth0 up && ip addr add 192.0.2.2/24 dev eth0");
+}
+
+#[test]
+fn who_comes_by_a_node_port_stays_connected() {
+    let (node, outside) = (Ns::new("port"), Ns::new("out"));
+    node_port(&node, &outside);
     let (inside, mut pod) = pod(&node, "a", "10.244.1.10");
     node.sh("ip addr add fd00:1::1/64 dev cni0 nodad && ip addr add 2001:db8::1/64 dev eth0 nodad
          echo 1 >/proc/sys/net/ipv6/conf/all/forwarding
@@ -166,15 +171,7 @@ fn who_comes_by_a_node_port_stays_connected() {
 #[test]
 fn a_busy_connection_outlasts_being_made_anew() {
     let (node, outside) = (Ns::new("anew"), Ns::new("busy"));
-    node.sh(&format!(
-        "ip link add cni0 type bridge && ip addr add 10.244.1.1/24 dev cni0 && ip link set cni0 up
-         ip link add eth0 type veth peer name eth0 netns {} && ip link set eth0 up
-         ip addr add 192.0.2.1/24 dev eth0; echo 1 >/proc/sys/net/ipv4/ip_forward
-         iptables-nft -t nat -A PREROUTING -p tcp --dport 30080 -j DNAT --to 10.244.1.10:80
-         iptables-nft -t nat -A POSTROUTING -p tcp --dport 80 -j MASQUERADE --random-fully",
-        outside.name
-    ));
-    outside.sh("ip link set eth0 up && ip addr add 192.0.2.2/24 dev eth0");
+    node_port(&node, &outside);
     let (inside, _pod) = pod(&node, "a", "10.244.1.10");
     let listener = inside.run(|| TcpListener::bind("0.0.0.0:80")).unwrap();
     let mut client = outside.run(|| TcpStream::connect("192.0.2.1:30080")).unwrap();

@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use weft_tests::stream::{Steady, bulk};
 use weft_tests::{Cluster, Result};
 
-use super::underlay::{Flow, PACKETS, assert_undamaged, echoes, passing, wait_skipped};
+use super::underlay::{Flow, assert_all_pass, assert_undamaged, echoes, wait_skipped};
 
 fn run(command: &str) -> Result {
     ensure!(Command::new("sh").args(["-c", command]).status()?.success(), "{command}");
@@ -92,9 +92,5 @@ fn no_packet_skips_the_hosts_ipsec() -> Result {
     }
     // Long enough for what is learned to expire.
     std::thread::sleep(std::time::Duration::from_millis(1100));
-    for _ in 0..5 {
-        let packets = passing(cluster.node(1), || flow.small())?;
-        ensure!(packets.iter().all(|packets| *packets >= PACKETS), "{packets:?}");
-    }
-    Ok(())
+    assert_all_pass(cluster.node(1), &flow, 5)
 }

@@ -14,7 +14,7 @@ use super::{PORT, SERVICE};
 use crate::detours::{cut, wait_detour};
 
 /// Of a flow in each direction, for one look at the counters.
-pub(super) const PACKETS: u64 = 200;
+const PACKETS: u64 = 200;
 
 fn is_too_old() -> bool {
     let is_old = weft_host::linux::version() < [6, 6, 0];
@@ -71,11 +71,19 @@ impl Flow {
 }
 
 /// What the tunnel's device sends and receives meanwhile.
-pub(super) fn passing(node: &Node, traffic: impl Fn() -> Result) -> Result<[u64; 2]> {
+fn passing(node: &Node, traffic: impl Fn() -> Result) -> Result<[u64; 2]> {
     let before = node.tunnelled()?;
     traffic()?;
     let after = node.tunnelled()?;
     Ok([0, 1].map(|way| after[way] - before[way]))
+}
+
+pub(super) fn assert_all_pass(node: &Node, flow: &Flow, looks: usize) -> Result {
+    for _ in 0..looks {
+        let packets = passing(node, || flow.small())?;
+        ensure!(packets.iter().all(|packets| *packets >= PACKETS), "{packets:?}");
+    }
+    Ok(())
 }
 
 pub(super) fn wait_skipped(node: &Node, what: &str, traffic: impl Fn() -> Result) -> Result {
@@ -158,10 +166,7 @@ fn whoever_needs_packets_to_pass_the_device_gets_them_all() -> Result {
     let all_pass = |who: &str| {
         wait_until(&format!("all packets to pass for {who}"), PATIENCE, || {
             // Until the flow is learned anew, they would pass anyway.
-            for _ in 0..10 {
-                let packets = passing(node, || flow.small())?;
-                ensure!(packets.iter().all(|packets| *packets >= PACKETS), "{packets:?}");
-            }
+            assert_all_pass(node, &flow, 10)?;
             Ok(true)
         })
     };

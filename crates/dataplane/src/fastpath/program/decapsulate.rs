@@ -14,8 +14,8 @@ use super::encapsulate::{
 };
 use super::take::{deliver, forward, read_entry, store};
 use super::{
-    AT, AT_NOW, AT_REST, CHANGE_ROOM, HAS_VLAN, LENGTH, MARK, MORE_OR_OFFSET, Maps, NEXT,
-    PACKET_TYPE, SEGMENT, UDP_HEADER, copy, copy_words, find_frame, find_place, jump_by_age,
+    AT, AT_NOW, AT_REST, BEHIND_MACS, CHANGE_ROOM, HAS_VLAN, LENGTH, MARK, MORE_OR_OFFSET, Maps,
+    NEXT, PACKET_TYPE, SEGMENT, UDP_HEADER, copy, copy_words, find_frame, find_place, jump_by_age,
     read_tuple, unless_equal,
 };
 use crate::fastpath::asm::Size::{B1, B2, B4, B8};
@@ -136,7 +136,6 @@ fn unless_answered_there(asm: &mut Asm, maps: Maps, layout: Layout) {
 
 /// `R7` becomes the first byte of what is left.
 fn remove_outer(asm: &mut Asm, layout: Layout) {
-    const BEHIND_MACS: i32 = 1;
     let inner = if layout.family == Family::V4 { 1 << 7 } else { 1 << 8 };
     asm.mov(R1, R6).mov(R2, -i32::from(OUTER)).mov(R3, BEHIND_MACS).mov(R4, inner);
     asm.call(CHANGE_ROOM).jump(If::Not, R0, 0, "ordinary");

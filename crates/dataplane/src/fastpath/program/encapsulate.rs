@@ -10,9 +10,9 @@ use weft_proto::names::VNI;
 
 use super::take::{REDIRECT, store};
 use super::{
-    AT, AT_INDEX, AT_NOW, AT_REST, CHANGE_ROOM, COARSE_TIME, DATA, DATA_END, DEPARTURE, DEVICE,
-    LENGTH, MARK, Maps, NEXT, PRIORITY, SEGMENT, UDP, VERSION_4_NO_OPTIONS, copy, copy_words,
-    find_frame, hash, jump_by_age, look_up,
+    AT, AT_INDEX, AT_NOW, AT_REST, BEHIND_MACS, CHANGE_ROOM, COARSE_TIME, DATA, DATA_END,
+    DEPARTURE, DEVICE, LENGTH, MARK, Maps, NEXT, PRIORITY, SEGMENT, UDP, VERSION_4_NO_OPTIONS,
+    copy, copy_words, find_frame, hash, jump_by_age, look_up,
 };
 use crate::apply::HOP_LIMIT;
 use crate::fastpath::asm::Size::{self, B1, B2, B4, B8};
@@ -30,7 +30,7 @@ pub(super) const SOURCE: i16 = V4.source;
 pub(super) const DESTINATION: i16 = SOURCE + 4;
 pub(super) const UDP_AT: i16 = V4.ports();
 pub(super) const UDP_LENGTH: i16 = UDP_AT + 4;
-pub(super) const UDP_CHECKSUM: i16 = UDP_AT + 6;
+pub(super) const UDP_CHECKSUM: i16 = V4.udp_checksum();
 const VXLAN_AT: i16 = UDP_AT + 8;
 /// The header of VXLAN: its flag, and the network.
 const VXLAN_HEADER: [u32; 2] = [8 << 24, VNI << 8];
@@ -75,7 +75,11 @@ pub(super) fn send(asm: &mut Asm, maps: Maps, layout: Layout, vxlan_port: u16) {
     read_outer(asm, layout, AT + layout.check());
     jump_by_age(asm, If::Greater, OUTER_FRESH, "depart");
     // It fails for what is in a tunnel of the pod's already, and changes nothing then.
-    asm.mov(R1, R6).mov(R2, i32::from(OUTER)).mov(R3, 1).number(R4, AS_TUNNEL).call(CHANGE_ROOM);
+    asm.mov(R1, R6)
+        .mov(R2, i32::from(OUTER))
+        .mov(R3, BEHIND_MACS)
+        .number(R4, AS_TUNNEL)
+        .call(CHANGE_ROOM);
     asm.jump(If::Not, R0, 0, "device");
     write_headers(asm, layout, vxlan_port);
     store(asm, 0, HEADERS, OUTER + IP, 0);
@@ -170,9 +174,9 @@ pub(super) fn length_behind(asm: &mut Asm, to: Reg, first: i16) {
 /// For the entry that was looked up last.
 fn note_departure(asm: &mut Asm, maps: Maps, layout: Layout) {
     asm.load(B1, R2, R7, layout.protocol)
-        .mov(R7, i32::from(layout.ports() + 6))
+        .mov(R7, i32::from(layout.udp_checksum()))
         .jump(If::Equal, R2, UDP, "sum")
-        .mov(R7, i32::from(layout.ports() + 16))
+        .mov(R7, i32::from(layout.tcp_checksum()))
         .label("sum");
     load_sum(asm, R7, "device");
     copy(asm, (R10, AT_REST + 4), (R10, AT_INDEX), 4);

@@ -59,6 +59,8 @@ const COARSE_TIME: i32 = 160;
 
 /// "Not my business": the packet goes on.
 const NEXT: i32 = -1;
+/// Where [`CHANGE_ROOM`] adds or removes bytes.
+const BEHIND_MACS: i32 = 1;
 const TUNNEL_OVER_IPV6: i32 = 1;
 
 /// On the stack: the entry, the time, an index for a map, and 72 bytes for headers or the key of a tunnel.

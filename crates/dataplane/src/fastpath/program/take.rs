@@ -156,7 +156,7 @@ fn rewrite(asm: &mut Asm, layout: Layout) {
 fn translate(asm: &mut Asm, layout: Layout) {
     const PSEUDO_HEADER: i32 = 0x10;
     let (old, new, length) = (AT, AT + layout.tuple(), layout.addresses);
-    let tcp_checksum = layout.ports() + 16;
+    let tcp_checksum = layout.tcp_checksum();
     asm.address(R1, R10, old)
         .mov(R2, i32::from(length))
         .address(R3, R10, new)
