@@ -2,7 +2,7 @@
 
 # Variables of the agent: docs/configuration.md. A list becomes one value with commas; `off`, `no`
 # and `false` all mean off. Metrics port and probes follow by themselves; with FAST_PATH: auto, the capability BPF.
-env: {}
+env:
   # IPALLOC_RANGE: 10.244.0.0/16    # your cluster's range for pods. Set it before you install:
   #                                 # later you can only add to it
   # ENCRYPTION: prefer
@@ -13,6 +13,7 @@ image:
   digest: ""                        # sha256:…
   pullPolicy: ""
   pullSecrets: []                   # names of Secrets
+imagePullSecrets: []                # the same as in a pod spec: [{name: registry}]
 
 # A Secret of yours with the cluster key, the same for ever: its entry `key` has a key on each line.
 # Without it, the first agent makes the Secret `weft`.
@@ -21,6 +22,10 @@ existingSecret: ""
 tolerations: []
 nodeSelector: {}
 resources: {}
+podAnnotations: {}
+priorityClassName: ""               # default: system-node-critical
+# The default updates one node at a time. Leave maxSurge at 0: two agents cannot run on one node.
+updateStrategy: {}                  # {rollingUpdate: {maxUnavailable: 10%}} or {type: OnDelete}
 
 # Where the container runtime looks for plugins and their configuration on the host.
 cni:

@@ -5,14 +5,15 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
-use weft_config::{Config, Flags, MapEnv};
+use weft_config::{Config, Flags, MapEnv, VARS};
+use weft_proto::settings::Takeover;
 use weft_tests::Result;
 use weft_tests::manifest::{documents, path, read};
 
 const CHART: &str = "deploy/chart/weft";
 /// Helm as a library.
 const HELM: &str = "helm-python-sdk==0.2.2";
-/// Reads values as YAML, prints all objects.
+/// Reads values as YAML, prints the rendered files with the given suffix.
 const RENDER: &str = "
 import helm_python as helm, sys
 values = helm.values_from_yaml(sys.stdin.read()) or None
@@ -21,15 +22,15 @@ errors = report['errors'] + [one['error'] for one in report['messages'] if one['
 if errors: sys.exit('\\n'.join(errors))
 with helm.Chart.load(sys.argv[1]) as chart:
     files = chart.render(values, name='weft', namespace=sys.argv[2])
-print('\\n'.join(text for name, text in files.items() if name.endswith('.yaml')))
+print('\\n'.join(text for name, text in files.items() if name.endswith(sys.argv[3])))
 ";
 
-/// What `helm install --namespace SPACE --values VALUES` would create.
-fn render(values: &str, space: &str) -> Result<Vec<Value>> {
+/// Renders the templates whose names end with `suffix`.
+fn render_files(values: &str, space: &str, suffix: &str) -> Result<String> {
     let mut helm = Command::new(path("tests/pypi"))
         .args([HELM, "python", "-c", RENDER])
         .arg(path(CHART))
-        .arg(space)
+        .args([space, suffix])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -38,7 +39,12 @@ fn render(values: &str, space: &str) -> Result<Vec<Value>> {
     let output = helm.wait_with_output()?;
     let said = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{values}: {said}");
-    let found: Vec<Value> = serde_saphyr::from_multiple(&String::from_utf8(output.stdout)?)?;
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+/// What `helm install --namespace SPACE --values VALUES` would create.
+fn render(values: &str, space: &str) -> Result<Vec<Value>> {
+    let found: Vec<Value> = serde_saphyr::from_multiple(&render_files(values, space, ".yaml")?)?;
     Ok(found.into_iter().filter(|object| !object.is_null()).collect())
 }
 
@@ -190,6 +196,92 @@ fn what_it_does_not_know_is_named() -> Result {
     ] {
         let error = render(values, "kube-system").err().context("it was taken")?.to_string();
         ensure!(error.contains(word), "{values}: {error}");
+    }
+    Ok(())
+}
+
+/// YAML reads a bare `on` or `off` as a boolean. Neither may become a value that stops the agent.
+#[test]
+fn on_and_off_reach_the_agent_as_valid_values_or_fail_early() -> Result {
+    const AMBIGUOUS: [&str; 4] = ["ENCRYPTION", "METRICS_ADDR", "STATUS_ADDR", "STATUS_UI"];
+    let switches = VARS.iter().filter(|var| var.words.contains(&"off") || var.words.contains(&"1"));
+    for (word, skipped, takeover) in
+        [("on", &AMBIGUOUS[..], Takeover::On), ("off", &[], Takeover::Off)]
+    {
+        let names = switches.clone().map(|var| var.name).filter(|name| !skipped.contains(name));
+        let lines: Vec<String> = names.map(|name| format!("  {name}: {word}")).collect();
+        let given = env(&render(&format!("env:\n{}", lines.join("\n")), "kube-system")?)?;
+        let pairs = given.iter().filter_map(|(name, value)| Some((name.as_str(), value.as_str()?)));
+        ensure!(Config::parse(&MapEnv::new(pairs), &Flags::new())?.takeover == takeover);
+    }
+    for name in AMBIGUOUS {
+        let error = render(&format!("env: {{ {name}: on }}"), "kube-system").err();
+        let error = error.with_context(|| format!("{name}: on was accepted"))?.to_string();
+        ensure!(error.contains(&format!("env.{name} cannot be on")), "{error}");
+    }
+    Ok(())
+}
+
+#[test]
+fn empty_sections_and_uncommented_examples_are_valid() -> Result {
+    let empty =
+        "env:\n  # MTU: 1400\nimage:\ncni:\npodMonitor:\nalerts:\ndashboard:\npodAnnotations:\n";
+    ensure!(render(empty, "kube-system")? == documents("deploy/daemonset.yaml")?);
+    of_kind(&render("podMonitor: { enabled: true, labels: null }", "kube-system")?, "PodMonitor")?;
+    let example =
+        read(&format!("{CHART}/values.yaml"))?.replace("  # ENCRYPTION:", "  ENCRYPTION:");
+    let given = env(&render(&example, "kube-system")?)?;
+    ensure!(given.contains(&("ENCRYPTION".to_owned(), json!("prefer"))), "{given:?}");
+    Ok(())
+}
+
+#[test]
+fn the_notes_warn_about_misspelled_variables() -> Result {
+    let typos = [
+        ("ENCRYPTON", "ENCRYPTION"),
+        ("IPALLOC_RANG", "IPALLOC_RANGE"),
+        ("IP_ALLOC_RANGE", "IPALLOC_RANGE"),
+        ("POD_CIDR", "IPALLOC_RANGE"),
+        ("WEFT_MTU", "MTU"),
+        ("MUT", "MTU"),
+    ];
+    let values = typos.map(|(typo, _)| format!("{typo}: x")).join(", ");
+    let values = format!("env: {{ {values}, TZ: UTC, WEAVE_MTU: 1400, FAST_PATH: auto }}");
+    let notes = render_files(&values, "kube-system", "NOTES.txt")?;
+    for (typo, name) in typos {
+        let warning = format!("env.{typo} is not a setting of weft. Did you mean {name}?");
+        ensure!(notes.contains(&warning), "{typo}: {notes}");
+    }
+    ensure!(notes.contains("env.TZ is not a setting of weft.\n"), "{notes}");
+    ensure!(notes.matches("WARNING").count() == typos.len() + 1, "{notes}");
+    ensure!(env(&render(&values, "kube-system")?)?.contains(&("TZ".to_owned(), json!("UTC"))));
+    Ok(())
+}
+
+#[test]
+fn customary_values_reach_the_daemonset() -> Result {
+    let values = "
+image: { pullSecrets: [first] }
+imagePullSecrets: [{ name: second }, third, first]
+podAnnotations: { example.com/team: network, prometheus.io/scrape: false }
+priorityClassName: system-cluster-critical
+updateStrategy: { type: OnDelete }
+";
+    for (cleanup, strategy) in [
+        (false, json!({ "type": "OnDelete" })),
+        (true, documents("deploy/cleanup/daemonset.yaml")?[0]["spec"]["updateStrategy"].clone()),
+    ] {
+        let objects = render(&format!("{values}cleanup: {cleanup}"), "kube-system")?;
+        let spec = &of_kind(&objects, "DaemonSet")?["spec"];
+        ensure!(spec["updateStrategy"] == strategy, "{spec}");
+        let (pod, metadata) = (&spec["template"]["spec"], &spec["template"]["metadata"]);
+        let secrets = ["first", "second", "third"].map(|name| json!({ "name": name }));
+        ensure!(pod["imagePullSecrets"] == json!(secrets), "{pod}");
+        ensure!(pod["priorityClassName"] == "system-cluster-critical", "{pod}");
+        let annotations = &metadata["annotations"];
+        ensure!(annotations["example.com/team"] == "network", "{annotations}");
+        ensure!(annotations["prometheus.io/scrape"] == "false", "{annotations}");
+        ensure!(cleanup || annotations["prometheus.io/port"] == "6782", "{annotations}");
     }
     Ok(())
 }

@@ -14,6 +14,21 @@ off
 {{- end -}}
 {{- end -}}
 
+{{/* The value of the named variable where YAML has read `on`, `yes` or `true` as a boolean. Fails
+     if the agent would reject it, so that the rollout does not start. */}}
+{{- define "weft.true" -}}
+{{- $choices := dict "ENCRYPTION" "prefer or require" "STATUS_UI" "nodes or all" "METRICS_ADDR" "ADDRESS:PORT" "STATUS_ADDR" "ADDRESS:PORT" -}}
+{{- if hasKey $choices . }}{{ fail (printf "env.%s cannot be on or true: set it to %s" . (get $choices .)) }}{{ end -}}
+{{- ternary "on" "true" (eq . "TAKEOVER") -}}
+{{- end -}}
+
+{{/* Helm drops a section that has only comments below it. This puts it back as an empty map. */}}
+{{- define "weft.restoreSections" -}}
+{{- range $section := list "env" "image" "cni" "podMonitor" "alerts" "dashboard" -}}
+{{- if not (get $ $section) }}{{ $_ := set $ $section dict }}{{ end -}}
+{{- end -}}
+{{- end -}}
+
 {{/* Puts the entry `add` into the list `to` (of `in`), in the place of one with the same name. */}}
 {{- define "weft.put" -}}
 {{- $name := .add.name -}}
@@ -28,11 +43,12 @@ off
 {{- $pod := .template.spec -}}
 {{- with $values.tolerations }}{{ $_ := set $pod "tolerations" . }}{{ end -}}
 {{- with $values.nodeSelector }}{{ $_ := set $pod "nodeSelector" (merge (deepCopy .) $pod.nodeSelector) }}{{ end -}}
-{{- with $values.image.pullSecrets -}}
-{{- $names := list -}}
-{{- range . }}{{ $names = append $names (dict "name" .) }}{{ end -}}
-{{- $_ := set $pod "imagePullSecrets" $names -}}
+{{- with $values.priorityClassName }}{{ $_ := set $pod "priorityClassName" . }}{{ end -}}
+{{- $pullSecrets := list -}}
+{{- range concat ($values.image.pullSecrets | default list) ($values.imagePullSecrets | default list) -}}
+{{- $pullSecrets = append $pullSecrets (ternary (dict "name" .) . (kindIs "string" .)) -}}
 {{- end -}}
+{{- with $pullSecrets }}{{ $_ := set $pod "imagePullSecrets" (uniq .) }}{{ end -}}
 {{- range $pod.volumes -}}
 {{- if and (eq .name "cni-bin") $values.cni.binDir }}{{ $_ := set .hostPath "path" $values.cni.binDir }}{{ end -}}
 {{- if and (eq .name "cni-conf") $values.cni.confDir }}{{ $_ := set .hostPath "path" $values.cni.confDir }}{{ end -}}
@@ -48,6 +64,11 @@ off
 {{- $port := regexFind "[0-9]+$" (include "weft.text" ($values.env.METRICS_ADDR | default "")) -}}
 {{- if and $port .template.metadata.annotations -}}
 {{- $_ := set .template.metadata.annotations "prometheus.io/port" $port -}}
+{{- end -}}
+{{- $metadata := .template.metadata -}}
+{{- range $name, $value := $values.podAnnotations -}}
+{{- $text := ternary (toString $value) (include "weft.text" $value) (kindIs "bool" $value) -}}
+{{- $_ := set $metadata "annotations" (set ($metadata.annotations | default dict) $name $text) -}}
 {{- end -}}
 {{- end -}}
 
@@ -74,6 +95,8 @@ off
 {{- range $name, $value := $env -}}
 {{- $entry := dict "name" $name -}}
 {{- if kindIs "map" $value }}{{ $_ := set $entry "valueFrom" $value.valueFrom -}}
+{{- else if and (kindIs "bool" $value) $value }}{{ $_ := set $entry "value" (include "weft.true" $name) -}}
+{{- else if kindIs "invalid" $value }}{{ $_ := set $entry "value" "" -}}
 {{- else }}{{ $_ := set $entry "value" (include "weft.text" $value) }}{{ end -}}
 {{- include "weft.put" (dict "in" $container "to" "env" "add" $entry) -}}
 {{- end -}}

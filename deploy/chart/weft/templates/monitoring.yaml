@@ -1,3 +1,4 @@
+{{- include "weft.restoreSections" .Values -}}
 {{- if and .Values.podMonitor.enabled (not .Values.cleanup) }}
 ---
 apiVersion: monitoring.coreos.com/v1
@@ -5,7 +6,7 @@ kind: PodMonitor
 metadata:
   name: weft
   namespace: {{ .Release.Namespace }}
-  labels: {{ merge (dict "name" "weft") .Values.podMonitor.labels | toJson }}
+  labels: {{ merge (dict "name" "weft") (.Values.podMonitor.labels | default dict) | toJson }}
 spec:
   selector:
     matchLabels:
@@ -22,7 +23,7 @@ kind: PrometheusRule
 metadata:
   name: weft
   namespace: {{ .Release.Namespace }}
-  labels: {{ merge (dict "name" "weft") .Values.alerts.labels | toJson }}
+  labels: {{ merge (dict "name" "weft") (.Values.alerts.labels | default dict) | toJson }}
 spec:
   {{- .Files.Get "files/alerts.yaml" | fromYaml | toYaml | nindent 2 }}
 {{- end }}
@@ -34,7 +35,7 @@ metadata:
   name: weft-dashboard
   namespace: {{ .Release.Namespace }}
   # By `grafana_dashboard` Grafana's sidecar finds it.
-  labels: {{ merge (dict "name" "weft") .Values.dashboard.labels (dict "grafana_dashboard" "1") | toJson }}
+  labels: {{ merge (dict "name" "weft") (.Values.dashboard.labels | default dict) (dict "grafana_dashboard" "1") | toJson }}
 data:
   weft.json: {{ .Files.Get "files/dashboard.json" | toJson }}
 {{- end }}

@@ -1,4 +1,5 @@
 {{- /* There is one manifest, that of `kubectl apply`. Here it gets your values. */ -}}
+{{- include "weft.restoreSections" .Values -}}
 {{- $space := .Release.Namespace -}}
 {{- $file := ternary "files/cleanup.yaml" "files/daemonset.yaml" .Values.cleanup -}}
 {{- range $text := splitList "\n---\n" (.Files.Get $file) -}}
@@ -14,6 +15,7 @@
 {{- end -}}
 {{- if eq $object.kind "DaemonSet" -}}
 {{- include "weft.pod" (dict "template" $object.spec.template "values" $.Values "version" $.Chart.AppVersion) -}}
+{{- if and $.Values.updateStrategy (not $.Values.cleanup) }}{{ $_ := set $object.spec "updateStrategy" $.Values.updateStrategy }}{{ end -}}
 {{- end }}
 ---
 {{ toYaml $object }}
