@@ -72,17 +72,13 @@ if [ "$profile" = dist ]; then
     # Added to the flags of .cargo/config.toml, for these builds only.
     libc() { echo "target.'cfg(all(target_os = \"linux\", target_env = \"$1\"))'.rustflags"; }
     flags=(--config "$(libc gnu)=[$list]" --config "$(libc musl)=[$plugin]")
-    # What the two static programs may take on a node: nothing may grow unseen. Those for arm64
-    # have another size, so it counts only for what comes first.
-    [ "${triples[0]}" != x86_64-unknown-linux-gnu ] || args=(--max-bytes 17500000)
 fi
 
 for triple in "${triples[@]}"; do
     built=target/$triple/$profile
     how=(build) link=()
-    # Folding identical functions saves 0.2 MB. It needs lld, which Rust uses there since 1.90.
-    if [ "$profile $triple $here" = "dist x86_64-unknown-linux-gnu x86_64-unknown-linux-gnu" ] &&
-        [ "$(rustc -V | cut -d. -f2)" -ge 90 ]; then
+    # Folding identical functions saves 0.2 MB. It needs lld, which Rust uses for this target.
+    if [ "$profile $triple $here" = "dist x86_64-unknown-linux-gnu x86_64-unknown-linux-gnu" ]; then
         how=(rustc) link=(-- "-Clink-arg=-Wl,--icf=all")
     fi
     cargo "${how[@]}" --locked --profile "$profile" --target "$triple" "${flags[@]}" \

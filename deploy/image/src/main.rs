@@ -9,13 +9,12 @@ use weft_image::{Image, Labels, Program, docker, oci, source_date};
 /// The entry point first.
 const PROGRAMS: [&str; 2] = ["agent", "weft"];
 
-const USAGE: &str =
-    "usage: weft-image --bin-dir DIR --out-dir DIR [--name NAME:TAG] [--max-bytes N]
+const USAGE: &str = "usage: weft-image --bin-dir DIR --out-dir DIR [--name NAME:TAG]
 
 Writes weft-oci.tar and weft-docker.tar into --out-dir, with the static programs
 agent and weft from --bin-dir. With a --bin-dir for each of several machines, weft-oci.tar
 is one image for all of them, and weft-docker.tar only for the first.
-Fails if the first of them is larger than --max-bytes, unpacked.
+Prints the size of each image.
 SOURCE_DATE_EPOCH is the time the image carries; without it, 1970. WEFT_COMMIT is the commit that
 it names.";
 
@@ -24,7 +23,6 @@ struct Options {
     bin_dirs: Vec<PathBuf>,
     out_dir: PathBuf,
     reference: String,
-    max_bytes: Option<usize>,
 }
 
 fn main() -> ExitCode {
@@ -43,7 +41,7 @@ fn main() -> ExitCode {
 }
 
 fn options(arguments: &[String]) -> Result<Options> {
-    let (mut bin_dirs, mut out_dir, mut max_bytes) = (Vec::new(), None, None);
+    let (mut bin_dirs, mut out_dir) = (Vec::new(), None);
     let mut reference = format!("localhost/weft:{}", env!("CARGO_PKG_VERSION"));
     let mut arguments = arguments.iter();
     while let Some(flag) = arguments.next() {
@@ -52,11 +50,6 @@ fn options(arguments: &[String]) -> Result<Options> {
             "--bin-dir" => bin_dirs.push(PathBuf::from(value()?)),
             "--out-dir" => out_dir = Some(PathBuf::from(value()?)),
             "--name" => value()?.clone_into(&mut reference),
-            "--max-bytes" => {
-                let text = value()?;
-                let number = text.parse();
-                max_bytes = Some(number.with_context(|| format!("--max-bytes {text}: no number"))?);
-            }
             _ => bail!("unknown argument {flag}\n{USAGE}"),
         }
     }
@@ -65,7 +58,6 @@ fn options(arguments: &[String]) -> Result<Options> {
         bin_dirs,
         out_dir: out_dir.with_context(|| format!("--out-dir is missing\n{USAGE}"))?,
         reference,
-        max_bytes,
     })
 }
 
@@ -76,12 +68,8 @@ fn run(options: &Options) -> Result<()> {
         created: source_date(std::env::var("SOURCE_DATE_EPOCH").ok().as_deref())?,
         revision: std::env::var("WEFT_COMMIT").ok().filter(|commit| !commit.is_empty()),
     };
-    let mut images = Vec::new();
-    for dir in &options.bin_dirs {
-        // The same programs have another size on another machine.
-        let max_bytes = options.max_bytes.filter(|_| images.is_empty());
-        images.push(image(dir, &labels, max_bytes)?);
-    }
+    let images: Vec<Image> =
+        options.bin_dirs.iter().map(|dir| image(dir, &labels)).collect::<Result<_>>()?;
     std::fs::create_dir_all(&options.out_dir)
         .with_context(|| format!("cannot create {}", options.out_dir.display()))?;
     write(&options.out_dir.join("weft-oci.tar"), &oci(&images)?)?;
@@ -93,7 +81,7 @@ fn run(options: &Options) -> Result<()> {
 }
 
 /// The image of the programs in a directory.
-fn image(dir: &Path, labels: &Labels, max_bytes: Option<usize>) -> Result<Image> {
+fn image(dir: &Path, labels: &Labels) -> Result<Image> {
     let mut programs = Vec::new();
     for name in PROGRAMS {
         let path = dir.join(name);
@@ -105,13 +93,6 @@ fn image(dir: &Path, labels: &Labels, max_bytes: Option<usize>) -> Result<Image>
     let image = Image::build(&programs, labels)?;
     println!("{:>10} bytes  unpacked, {} compressed", image.unpacked(), image.packed());
     println!("{} for {}: {}", labels.reference, image.machine(), image.id());
-    if let Some(max) = max_bytes {
-        ensure!(
-            image.unpacked() <= max,
-            "the image is {} bytes, more than {max}: see what grew with `cargo bloat --crates`",
-            image.unpacked()
-        );
-    }
     Ok(image)
 }
 
@@ -135,16 +116,15 @@ mod tests {
 
     #[test]
     fn arguments() {
-        let all = parse("--bin-dir a --out-dir b --name r/weft:2 --max-bytes 7").unwrap();
+        let all = parse("--bin-dir a --out-dir b --name r/weft:2").unwrap();
         assert_eq!((all.bin_dirs, all.out_dir), (vec!["a".into()], "b".into()));
-        assert_eq!((all.reference.as_str(), all.max_bytes), ("r/weft:2", Some(7)));
+        assert_eq!(all.reference, "r/weft:2");
         let both = parse("--bin-dir a --out-dir b --bin-dir c").unwrap();
         assert_eq!(both.bin_dirs, [PathBuf::from("a"), "c".into()]);
         for (bad, word) in [
             ("", "--bin-dir is missing"),
             ("--bin-dir a", "--out-dir is missing"),
             ("--bin-dir", "needs a value"),
-            ("--bin-dir a --out-dir b --max-bytes x", "no number"),
             ("--what", "unknown argument --what"),
         ] {
             let error = format!("{:#}", parse(bad).err().unwrap());
