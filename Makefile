@@ -25,6 +25,8 @@
 #   make test-upgrade [FROM=v0.1.0]   the version before beside this one; FROM: revision or directory
 #   make image [ARCH=arm64]       the container image, in target/image; ARCH="amd64 arm64": one
 #                                 for both kinds of machines
+#   make push IMAGE=registry.example.com/weft   builds the image, pushes it, and sets it in the
+#                                 manifests; ARCH as above; ARGS: options of `skopeo copy`
 #   make release [IMAGE=ghcr.io/OWNER/weft]   everything a version consists of: image, manifest,
 #                                 chart, packages; in target/release-VERSION
 #   make version NEW=0.2.0        another version, wherever it is named
@@ -209,6 +211,13 @@ fuzz:
 image:
 	@bash tests/setup.sh build
 	@bash deploy/image/build.sh $(ARCH)
+
+.PHONY: push
+push:
+	@IMAGE="$(IMAGE)" bash deploy/image/push.sh --check
+	@bash tests/setup.sh push
+	@$(MAKE) --no-print-directory image
+	@IMAGE="$(IMAGE)" bash deploy/image/push.sh $(ARGS)
 
 release:
 	@bash tests/setup.sh release

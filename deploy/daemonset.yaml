@@ -197,8 +197,8 @@ spec:
           type: spc_t
       containers:
         - name: weft
-          # Of a release, its own. Else `make image`, and load it on every node, or push it under a
-          # name of yours.
+          # `make push IMAGE=registry.example.com/weft` sets this line. Without a registry, run
+          # `make image` and load the image on every node: docs/install.md.
           image: localhost/weft:0.1.0
           imagePullPolicy: IfNotPresent
           # Metrics, by name, for a PodMonitor. With another METRICS_ADDR, change it here and in

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs what lab and tests need and this machine (Debian, Ubuntu) lacks.
 # Asks nothing; installs nothing if nothing is missing.
-# usage: setup.sh build|lab|test|bench|fuzz|release|scripts|vm|vm-arm64
+# usage: setup.sh build|lab|test|bench|fuzz|push|release|scripts|vm|vm-arm64
 #        setup.sh aarch64|x86_64   to build for such a machine on another one
 set -euo pipefail
 what=${1:-test}
@@ -33,6 +33,7 @@ aarch64) compiler gcc-aarch64-linux-gnu aarch64-linux-gnu-gcc libc6-dev-arm64-cr
 x86_64) compiler gcc-x86-64-linux-gnu x86_64-linux-gnu-gcc libc6-dev-amd64-cross ;;
 esac
 [ "$what" != fuzz ] || need g++ g++
+[ "$what" != push ] || need skopeo skopeo
 if [ "$what" = lab ] || [ "$what" = test ] || [ "$what" = bench ]; then
     need iproute2 ip
     need nftables nft

@@ -31,7 +31,7 @@ if [ -n "${IMAGE:-}" ]; then
     image=$IMAGE:$version@$digest
 fi
 manifest() { # FILE NEW
-    sed "s|image: localhost/weft:$version$|image: $image|; s|-f $1|-f $2|; s|-k ${1%/*}$|-f $2|" \
+    sed "s|^\( *image: \).*|\1$image|; s|-f $1|-f $2|; s|-k ${1%/*}$|-f $2|" \
         "$1" >"$out/$2"
     grep -q "image: $image$" "$out/$2"
 }

@@ -197,16 +197,16 @@ fn no_agent_starts_beside_what_would_remove_its_state() -> Result {
 #[test]
 fn the_image_is_of_this_version() -> Result {
     let wanted = format!("localhost/weft:{}", env!("CARGO_PKG_VERSION"));
-    let mut images = 0;
+    let mut images = Vec::new();
     for path in SETS {
-        for line in read(path)?.lines() {
-            if let Some(image) = line.trim_start().strip_prefix("image: ") {
-                ensure!(image == wanted, "{path}: {image} instead of {wanted}");
-                images += 1;
-            }
-        }
+        let text = read(path)?;
+        let lines = text.lines().filter_map(|line| line.trim_start().strip_prefix("image: "));
+        images.extend(lines.map(str::to_owned));
     }
-    ensure!(images == 3, "{images} images");
+    ensure!(images == [images[0].as_str(); 3], "the manifests name different images: {images:?}");
+    // `make push` sets the user's own image, with its digest.
+    let pushed = images[0].contains("@sha256:");
+    ensure!(pushed || images[0] == wanted, "{} instead of {wanted}", images[0]);
     let version = env!("CARGO_PKG_VERSION");
     let ours = |tag: &str| tag.starts_with(version) || tag.starts_with("VERSION");
     for path in ["deploy/Dockerfile", "deploy/README.md", "docs/install.md"] {
@@ -276,6 +276,7 @@ const POD_FIELDS: &[&str] = &[
     "dnsPolicy",
     "enableServiceLinks",
     "hostNetwork",
+    "imagePullSecrets",
     "initContainers",
     "nodeSelector",
     "priorityClassName",

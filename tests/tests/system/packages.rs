@@ -10,10 +10,11 @@ use anyhow::{Context, ensure};
 use serde_json::Value;
 use weft_image::{Image, Labels, Program};
 use weft_testkit::TempDir;
-use weft_tests::{Result, binaries, manifest};
+use weft_tests::{Result, binaries, manifest, stand_ins};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const NAME: &str = "ghcr.io/example/weft";
+const MANIFESTS: [&str; 2] = ["deploy/daemonset.yaml", "deploy/cleanup/daemonset.yaml"];
 
 fn output(command: &mut Command) -> Result<String> {
     let output = command.stdin(Stdio::null()).output()?;
@@ -253,6 +254,12 @@ fn a_new_version_is_written_wherever_the_old_one_was() -> Result {
     for part in ["deploy", "docs", "README.md", "Cargo.toml", "LICENSE", "CHANGELOG.md"] {
         output(Command::new("cp").arg("-r").arg(manifest::path(part)).arg(&*scratch))?;
     }
+    // Undo what `make push` may have done in this checkout.
+    output(
+        Command::new("sed")
+            .args(["-i", &format!("s|image: .*@sha256:.*|image: localhost/weft:{VERSION}|")])
+            .args(MANIFESTS.map(|file| scratch.join(file))),
+    )?;
     // It would look for the crates, to write Cargo.lock.
     fs::write(scratch.join("cargo"), "#!/bin/sh\n")?;
     output(Command::new("chmod").arg("+x").arg(scratch.join("cargo")))?;
@@ -283,6 +290,87 @@ fn a_new_version_is_written_wherever_the_old_one_was() -> Result {
     let package = out.join(format!("weft_{NEXT}_amd64.deb"));
     let version = output(Command::new("dpkg-deb").arg("-f").arg(package).arg("Version"))?;
     ensure!(version.trim() == "9.8.7~rc.1", "{version}: the release itself would be no upgrade");
+    Ok(())
+}
+
+/// A copy of the checkout, with a stand-in for skopeo that logs its destination.
+struct PushCheckout(TempDir);
+
+impl PushCheckout {
+    /// Called as `skopeo copy --all --digestfile FILE [OPTION...] SOURCE DESTINATION`.
+    const SKOPEO: &str = r#"#!/bin/sh
+for destination; do :; done
+echo "$destination" >>pushed
+case $destination in *denied*) exit 1 ;; esac
+printf 'sha256:%064d' "$(wc -l <pushed)" >"$4"
+"#;
+
+    fn new() -> Result<Self> {
+        let scratch = TempDir::new();
+        for part in ["deploy", "Cargo.toml", "LICENSE", "CHANGELOG.md"] {
+            output(Command::new("cp").arg("-r").arg(manifest::path(part)).arg(&*scratch))?;
+        }
+        stand_ins::install(&scratch, "skopeo", Self::SKOPEO)?;
+        Ok(Self(scratch))
+    }
+
+    fn push(&self, image: &str) -> Result<String> {
+        let path = format!("{}:{}", self.0.display(), env::var("PATH")?);
+        let script = self.0.join("deploy/image/push.sh");
+        output(Command::new("bash").arg(script).env("PATH", path).env("IMAGE", image))
+    }
+
+    fn manifests(&self) -> Result<String> {
+        MANIFESTS.iter().map(|file| Ok(fs::read_to_string(self.0.join(file))?)).collect()
+    }
+}
+
+#[test]
+fn push_pins_the_pushed_image_in_both_manifests() -> Result {
+    let checkout = PushCheckout::new()?;
+    let before = checkout.manifests()?;
+    for (count, image, tagged) in [
+        (1, "registry.example.com/weft", format!("registry.example.com/weft:{VERSION}")),
+        (2, "registry.example.com/weft", format!("registry.example.com/weft:{VERSION}")),
+        (3, "localhost:5000/net/cni", format!("localhost:5000/net/cni:{VERSION}")),
+        (4, "registry:5000/cni:Test_1", "registry:5000/cni:Test_1".to_owned()),
+    ] {
+        checkout.push(image)?;
+        let pushed = fs::read_to_string(checkout.0.join("pushed"))?;
+        ensure!(pushed.ends_with(&format!("docker://{tagged}\n")), "{pushed}");
+        let after = checkout.manifests()?;
+        let changed = after.lines().zip(before.lines()).filter(|(new, old)| new != old);
+        let changed: Vec<&str> = changed.map(|(new, _)| new.trim()).collect();
+        let line = format!("image: {tagged}@sha256:{count:064}");
+        ensure!(changed == [line.as_str(); 3], "{changed:?}");
+    }
+    // A release from this checkout names its own image.
+    let release = fs::read_to_string(pack(&checkout.0, &checkout.0, "out")?.join("weft.yaml"))?;
+    ensure!(release.contains(&format!("image: {NAME}:{VERSION}@sha256:")), "{release}");
+    Ok(())
+}
+
+#[test]
+fn a_failed_push_changes_nothing() -> Result {
+    let checkout = PushCheckout::new()?;
+    let before = checkout.manifests()?;
+    for image in [
+        "",
+        "weft",
+        "me/weft",
+        "registry.example.com",
+        "registry.example.com/Me/weft",
+        "https://registry.example.com/weft",
+        "registry.example.com/weft@sha256:00",
+    ] {
+        let error =
+            checkout.push(image).err().with_context(|| format!("`{image}` was accepted"))?;
+        ensure!(error.to_string().contains("IMAGE must be"), "{image}: {error}");
+    }
+    ensure!(!checkout.0.join("pushed").exists(), "skopeo ran with an invalid name");
+    let error = checkout.push("registry.example.com/denied").err().context("no error")?;
+    ensure!(error.to_string().contains("skopeo login registry.example.com"), "{error}");
+    ensure!(checkout.manifests()? == before);
     Ok(())
 }
 
