@@ -225,6 +225,10 @@ spec:
             #   value: 10.32.0.0/12       # one of each family: 10.32.0.0/12,fd00:10::/48
             # - name: MTU                 # of pods; auto: that of the underlay minus overhead
             #   value: auto               # Weave's name: WEAVE_MTU
+            # - name: UPLINK              # interface for traffic between nodes: eth1, ens*, a CIDR
+            #   value: ""
+            # - name: MASQUERADE          # off: no SNAT; your network routes the pod CIDR
+            #   value: "on"
             # - name: KUBE_PEERS          # other nodes by address, instead of asking the API
             #   value: ""
             # - name: EXPECT_NPC          # 0: do not enforce network policies

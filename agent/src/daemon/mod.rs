@@ -7,6 +7,7 @@
 //! ```
 
 pub mod archived_state;
+mod autodetect;
 mod backend;
 mod cleanup;
 pub mod disk_space;

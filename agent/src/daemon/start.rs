@@ -160,6 +160,9 @@ async fn serve(mut config: Config) -> Result<End> {
         check_kubernetes(&config)?;
     }
     open_state(&config)?;
+    if !super::autodetect::complete_config(&mut config, kube.as_ref(), stop.wait()).await? {
+        return Ok(End::Asked);
+    }
     wish::follow(&mut config);
     let waits = waiting::reason(&config, kube.is_some());
     if kube.is_none() && waits.is_none() {
@@ -382,6 +385,8 @@ fn dataplane_config(
         enforces_policy: config.expect_npc && boot.wired.is_some(),
         fast_path: config.fast_path,
         lightweight: true,
+        masquerade: config.masquerade,
+        no_masquerade_cidrs: config.no_masquerade_cidrs.clone(),
         keeps_ports: config.masquerade_keeps_ports,
         before: before.map(takeover::Record::predecessor),
         run_dir: Some(config.run_dir.clone()),
@@ -493,6 +498,7 @@ fn spawn_tasks(
     spawn_in(tasks, kubernetes::missing_agents(Arc::clone(app)));
     spawn_in(tasks, kubernetes::tell(Arc::clone(app)));
     spawn_in(tasks, overlay::follow(Arc::clone(app)));
+    spawn_in(tasks, crate::nodes::internal_ips::follow(Arc::clone(app)));
     spawn_in(tasks, status::watch_quorum(Arc::clone(app)));
     spawn_in(tasks, condition_log::run(Arc::clone(app)));
     spawn_in(tasks, slow_disk::watch(Arc::clone(app)));

@@ -97,7 +97,7 @@ pub(crate) async fn boot(
             }
             None => {
                 while let Some(condition) = overlap(config) {
-                    show(&waits, condition);
+                    show_wait(&waits, condition);
                     tokio::time::sleep(AGAIN).await;
                 }
                 match from_memory(config, &store, member) {
@@ -188,7 +188,7 @@ fn overlap(config: &Config) -> Option<Condition> {
 }
 
 /// Shows why the start waits; what is new goes to the log, too.
-fn show(waits: &Waits, problem: Condition) {
+pub(crate) fn show_wait(waits: &Waits, problem: Condition) {
     let mut waits = lock(waits);
     if waits.first().map(|c| &c.message) != Some(&problem.message) {
         tracing::warn!("{}; {}", problem.message, problem.hint);
@@ -283,7 +283,7 @@ async fn ask(config: &Config, me: NodeId, kube: &Kube, store: &Store, waits: &Wa
                 Ok(known) => return known,
                 Err(wait) => wait,
             };
-        show(waits, problem);
+        show_wait(waits, problem);
         let pause = pace.after(asked_for, unconnected, rand::random());
         tokio::time::sleep(pause.max(kube.rest())).await;
     }

@@ -22,7 +22,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 pub(crate) use apiserver_fallback::service_address;
-pub(crate) use boot::{Boot, boot, forbidden, outside};
+pub(crate) use boot::{Boot, boot, forbidden, outside, show_wait};
 pub(crate) use departures::run as departures;
 pub(crate) use judge::denied;
 pub(crate) use missing_agents::run as missing_agents;

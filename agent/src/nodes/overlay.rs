@@ -54,6 +54,12 @@ pub(crate) struct Book {
     /// Position of the ledger that it agrees with.
     index: u64,
     nodes: BTreeMap<NodeId, Known>,
+    /// The members' InternalIPs, which differ from their underlay addresses with `UPLINK`.
+    #[serde(default)]
+    internal_ips: BTreeMap<NodeId, Vec<IpAddr>>,
+    /// `internal_ips` has changed since the last call of [`Self::learn`].
+    #[serde(skip)]
+    internal_ips_changed: bool,
     /// Members that do not answer. The mesh may have no record of some of them: it keeps records
     /// in memory only, so that of a dead node is lost once all others have restarted.
     #[serde(skip)]
@@ -84,9 +90,15 @@ impl Book {
             Some((*node, Known { underlay: underlay.clone(), overlay: overlay.clone() }))
         });
         let moved: Vec<_> = moved.collect();
-        let news = forgotten || !moved.is_empty();
+        let news = std::mem::take(&mut self.internal_ips_changed) || forgotten || !moved.is_empty();
         self.nodes.extend(moved);
         news
+    }
+
+    /// Replaces the members' InternalIPs.
+    pub(super) fn set_internal_ips(&mut self, internal_ips: &BTreeMap<NodeId, Vec<IpAddr>>) {
+        self.internal_ips_changed |= self.internal_ips != *internal_ips;
+        self.internal_ips.clone_from(internal_ips);
     }
 
     /// Notes which members do not answer.
@@ -123,7 +135,10 @@ impl Book {
     fn addresses(&self, owns: impl Fn(NodeId, IpAddr) -> bool) -> BTreeMap<IpAddr, Vec<IpAddr>> {
         let each = self.nodes.iter().flat_map(|(node, known)| {
             let own = known.overlay.iter().filter(|address| owns(*node, **address));
-            own.map(|address| (*address, known.underlay.clone()))
+            let internal = self.internal_ips.get(node).into_iter().flatten();
+            let internal = internal.filter(|address| !known.underlay.contains(address));
+            let others: Vec<IpAddr> = internal.chain(&known.underlay).copied().collect();
+            own.map(move |address| (*address, others.clone()))
         });
         each.collect_tree()
     }
@@ -168,7 +183,10 @@ pub(crate) async fn follow(app: Arc<App>) {
         }
     };
     // Before the API server can have told anything.
-    let known = Book::open(&path);
+    let mut known = Book::open(&path);
+    if app.config.uplink.is_empty() {
+        known.internal_ips.clear();
+    }
     let mut told = known.addresses(|_, _| true);
     *lock(&app.overlay.book) = known;
     tell(told.clone());
@@ -179,7 +197,8 @@ pub(crate) async fn follow(app: Arc<App>) {
         let (ledger, view) = (app.consensus.ledger(), app.mesh.view());
         let same_ledger = seen.as_ref().is_some_and(|(seen, _)| Arc::ptr_eq(seen, &ledger));
         let same_view = seen.as_ref().is_some_and(|(_, seen)| Arc::ptr_eq(seen, &view));
-        if ledger.cluster().is_some() && !(same_ledger && same_view) {
+        let same_internal_ips = !lock(&app.overlay.book).internal_ips_changed;
+        if ledger.cluster().is_some() && !(same_ledger && same_view && same_internal_ips) {
             let now = {
                 let mut book = lock(&app.overlay.book);
                 book.miss(&ledger, &view, Instant::now());

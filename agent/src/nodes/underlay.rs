@@ -198,6 +198,9 @@ fn is_near(address: &IpAddr, networks: &[IpNet], mut nodes: impl Iterator<Item =
 
 /// Asks for a new life when the underlay address has changed.
 pub(crate) async fn watch(app: Arc<App>, mut hold: Hold) {
+    if !app.config.uplink.is_empty() {
+        return watch_uplink(&app).await;
+    }
     let mut seen: Option<(String, u32)> = None;
     let mut served = 0;
     let old = app.overlay.underlay.first();
@@ -240,6 +243,24 @@ pub(crate) async fn watch(app: Arc<App>, mut hold: Hold) {
         });
         if let Some((why, AGREE)) = &seen {
             app.renew(why.clone());
+        }
+    }
+}
+
+/// Restarts the agent when `UPLINK` selects another address.
+async fn watch_uplink(app: &App) {
+    let (mut checked, mut confirmations) = (Vec::new(), 0);
+    loop {
+        aligned_timer::wait(LOOK).await;
+        let addresses = app.dataplane.addresses();
+        if addresses == checked && confirmations == 0 {
+            continue;
+        }
+        checked = addresses;
+        let replacement = super::uplink::replacement(app).await;
+        confirmations = if replacement.is_some() { confirmations + 1 } else { 0 };
+        if let Some(address) = replacement.filter(|_| confirmations == AGREE) {
+            app.renew(format!("UPLINK now selects the underlay address {address}"));
         }
     }
 }

@@ -9,6 +9,7 @@ mod log;
 mod reader;
 pub mod saved;
 mod shown;
+mod uplink;
 mod value;
 mod vars;
 mod words;
@@ -26,6 +27,7 @@ pub use env::{Env, MapEnv, ProcessEnv};
 pub use error::{ConfigError, ConfigErrors};
 pub use fingerprint::fingerprint;
 pub use keys::{accepted, key_file, keys, remarks, text};
+pub use uplink::UplinkSelector;
 pub use value::{Callers, Init, LogFormat, duration, is_target, range};
 pub use vars::{VARS, Var, var};
 
@@ -45,6 +47,9 @@ pub enum Source {
     Env(String),
     /// The flag of this name.
     Flag(String),
+    /// The agent found the value at startup, in this place.
+    #[serde(rename = "from")]
+    Discovered(String),
 }
 
 impl std::fmt::Display for Source {
@@ -53,6 +58,7 @@ impl std::fmt::Display for Source {
             Self::Default => f.write_str("default"),
             Self::Env(name) => write!(f, "env {name}"),
             Self::Flag(name) => write!(f, "flag {name}"),
+            Self::Discovered(place) => write!(f, "from {place}"),
         }
     }
 }
@@ -123,6 +129,10 @@ pub struct Config {
     pub forward_accept: bool,
     /// Established flows between pods skip the host's network stack.
     pub fast_path: bool,
+    /// Traffic that leaves the pod CIDR is masqueraded (SNAT to the node's address).
+    pub masquerade: bool,
+    /// Destinations that see the pod's own address even though `masquerade` is on.
+    pub no_masquerade_cidrs: Vec<IpNet>,
     /// Masquerading keeps a pod's port where it is free.
     pub masquerade_keeps_ports: bool,
     /// Local API.
@@ -135,6 +145,9 @@ pub struct Config {
     pub node_name: String,
     /// This node's underlay address; `None`: found by route.
     pub node_ip: Option<IpAddr>,
+    /// Selects the underlay address; the first entry that matches wins. The daemon replaces
+    /// `node_ip` with the result at startup.
+    pub uplink: Vec<UplinkSelector>,
     /// Identity, ledger.
     pub state_dir: PathBuf,
     /// Leases, token.
@@ -224,6 +237,18 @@ impl Config {
     /// A variable's value as it was understood, or its default.
     pub fn given(&self, name: &str) -> Option<&str> {
         self.values.iter().find(|value| value.name == name).map(|value| value.value.as_str())
+    }
+
+    /// Replaces `NODE_IP` with the address that `UPLINK` has selected.
+    pub fn set_uplink_address(&mut self, address: IpAddr) {
+        self.node_ip = Some(address);
+        self.show_discovered("NODE_IP", address.to_string(), "UPLINK");
+    }
+
+    fn show_discovered(&mut self, name: &str, value: String, place: &str) {
+        if let Some(shown) = self.values.iter_mut().find(|shown| shown.name == name) {
+            (shown.value, shown.source) = (value, Source::Discovered(place.to_owned()));
+        }
     }
 
     /// [`Self::log_filter`], read.
@@ -352,12 +377,15 @@ fn read(r: &mut Reader<'_>) -> Config {
         }),
         forward_accept: r.word("FORWARD_ACCEPT", AUTO),
         fast_path: r.word("FAST_PATH", AUTO),
+        masquerade: r.word("MASQUERADE", [("on", true), ("off", false)]),
+        no_masquerade_cidrs: r.get("NO_MASQUERADE_CIDRS", Vec::new(), value::destination_cidrs),
         masquerade_keeps_ports: r.word("MASQUERADE_PORTS", [("random", false), ("keep", true)]),
         http_addr,
         http_allow_remote,
         api_callers: r.word("API_CALLERS", [("token", Callers::Token), ("any", Callers::Any)]),
         node_name: node_name(r),
         node_ip: r.get("NODE_IP", None, value::node_ip),
+        uplink: r.get("UPLINK", Vec::new(), uplink::parse_selectors),
         state_dir: r.get("STATE_DIR", PathBuf::new(), value::directory),
         run_dir: r.get("RUN_DIR", PathBuf::new(), value::directory),
         mesh_port,

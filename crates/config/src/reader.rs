@@ -85,7 +85,7 @@ impl<'a> Reader<'a> {
             Ok(value) => value,
             Err((why, fallback)) => {
                 let given_as = match &source {
-                    Source::Default => var.name,
+                    Source::Default | Source::Discovered(_) => var.name,
                     Source::Env(name) | Source::Flag(name) => name,
                 };
                 self.errors.push(ConfigError::new(var, given_as, typed, &why));

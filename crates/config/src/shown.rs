@@ -41,7 +41,7 @@ macro_rules! displayed {
     };
 }
 
-displayed!(u16, u32, usize, IpAddr, IpNet, SocketAddr, String);
+displayed!(u16, u32, usize, IpAddr, IpNet, SocketAddr, String, super::UplinkSelector);
 
 impl Shown for PathBuf {
     fn shown(&self, _: &str) -> String {

@@ -69,7 +69,10 @@ const WRONG: &[(&str, &[&str])] = &[
     ("FLOW_METRICS", &["x", "-1", "1001"]),
     ("FORWARD_ACCEPT", &["maybe", "2"]),
     ("FAST_PATH", &["maybe", "2"]),
+    ("MASQUERADE", &["maybe", "2"]),
+    ("NO_MASQUERADE_CIDRS", &["x", "10.0.0.1/8", "10.0.0.0/33", "10.0.0.0/8,eth0"]),
     ("MASQUERADE_PORTS", &["on", "1"]),
+    ("UPLINK", &[",", "10.0.0.0/33", "10.0.0.256", "192.168.*", "^eth[01]$", "sixteen-letters0"]),
     ("NO_MASQ_LOCAL", &["2"]),
     (
         "HTTP_ADDR",
@@ -262,6 +265,11 @@ fn ordinary_spellings_are_understood() {
         ("FAST_PATH", &["false", "no", "0", "none", "OFF"], "off"),
         ("FORWARD_ACCEPT", &["true", "on", "Auto"], "auto"),
         ("KUBERNETES", &["false"], "off"),
+        ("TAKEOVER", &["true", "1", "Yes"], "on"),
+        ("MASQUERADE", &["true", "1"], "on"),
+        ("MASQUERADE", &["false", "0"], "off"),
+        ("NO_MASQUERADE_CIDRS", &["[10.0.0.0/8, fd00::1]"], "10.0.0.0/8,fd00::1/128"),
+        ("UPLINK", &["eth* 10.0.0.1/8", "['eth*', '10.0.0.0/8']"], "eth*,10.0.0.0/8"),
         ("ENCRYPTION", &["Prefer", "\"prefer\"", "“prefer”"], "prefer"),
         ("ENCRYPTION", &["false", "none"], "off"),
         ("CNI_BIN_DIR", &["off", "\"\""], ""),
@@ -279,6 +287,20 @@ fn ordinary_spellings_are_understood() {
             // What is printed can be set again.
             let again = parse([(name, meaning)]).unwrap();
             assert_eq!(again.values.iter().find(|value| value.name == name), Some(shown));
+        }
+    }
+}
+
+/// YAML turns a bare `on` or `off` into a boolean before the agent sees it.
+#[test]
+fn every_variable_that_takes_on_or_off_takes_the_boolean_too() {
+    for var in VARS.iter().filter(|var| !var.words.is_empty()) {
+        for (word, boolean) in [("on", "true"), ("off", "false")] {
+            let shown = |value| {
+                let config = parse([(var.name, value)]).ok()?;
+                config.given(var.name).map(str::to_owned)
+            };
+            assert_eq!(shown(boolean), shown(word), "{}={boolean}", var.name);
         }
     }
 }

@@ -82,6 +82,20 @@ pub fn range(text: &str) -> Result<IpNet, String> {
     Ok(net)
 }
 
+/// Parses a list of CIDRs of both families. A single address stands for its /32 or /128.
+pub(super) fn destination_cidrs(text: &str) -> Parsed<Vec<IpNet>> {
+    let parse = |item: &str| {
+        let host = || item.parse::<IpAddr>().ok().map(IpNet::from);
+        let cidr: Option<IpNet> = item.parse().ok().or_else(|| masked(item)).or_else(host);
+        let cidr = cidr.ok_or_else(|| format!("`{}` is not a CIDR", short(item)))?;
+        if cidr.addr() != cidr.network() {
+            return Err(format!("{cidr} has host bits set; the network is {}", cidr.trunc()));
+        }
+        Ok(cidr)
+    };
+    items(text).map(parse).collect()
+}
+
 /// `10.32.0.0/255.240.0.0`.
 fn masked(text: &str) -> Option<IpNet> {
     let (address, mask) = text.split_once('/')?;
@@ -417,6 +431,6 @@ pub(super) fn namespace(text: &str) -> Parsed<String> {
     good.then(|| text.to_owned()).ok_or_else(String::new)
 }
 
-fn short(text: &str) -> String {
+pub(super) fn short(text: &str) -> String {
     text.chars().take(60).flat_map(char::escape_debug).collect()
 }

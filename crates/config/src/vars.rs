@@ -166,6 +166,12 @@ pub const VARS: &[Var] = &[
     Var::new("FAST_PATH", "auto", "auto or off").words(AUTO)
         .example("off")
         .help("auto: busy connections between pods skip the host's network stack, by eBPF"),
+    Var::new("MASQUERADE", "on", "on or off").words(&["on", "off"])
+        .example("off")
+        .help("SNAT traffic that leaves the pod CIDR to the node's address; off: your network must route the pod CIDR"),
+    Var::new("NO_MASQUERADE_CIDRS", "", "CIDRs of either family, separated by spaces or commas")
+        .example("192.168.0.0/16,fd00:1::/48")
+        .help("destinations that see the pod's own address instead of the node's"),
     Var::new("MASQUERADE_PORTS", "random", "random or keep").words(&["random", "keep"])
         .example("keep")
         .help("keep: towards the outside, pods keep their source port where it is free, as WebRTC and STUN want it"),
@@ -184,6 +190,9 @@ pub const VARS: &[Var] = &[
     Var::new("NODE_IP", "", "a unicast IP address")
         .example("192.0.2.1")
         .help("this node's underlay address; default: the Node's InternalIP, else found by route"),
+    Var::new("UPLINK", "", "interface names, patterns with * and ?, or CIDRs, separated by spaces or commas")
+        .example("eth1,ens*,192.168.0.0/24")
+        .help("selects the interface for traffic between nodes; the first entry that matches wins, and overrides NODE_IP"),
     Var::new("STATE_DIR", names::STATE_DIR, DIR).help("identity and ledger of this one node; must survive reboots, and does not belong in a machine image"),
     Var::new("RUN_DIR", names::RUN_DIR, DIR).help("leases and token; must vanish with a reboot"),
     Var::new("MESH_PORT", "6783", "a port number from 1 to 65535, other than 6785")

@@ -56,7 +56,7 @@ pub(super) fn meant(text: &str, words: &[&'static str]) -> Option<&'static str> 
     if NO.contains(&text.as_str()) {
         return SWITCHED_OFF.into_iter().find_map(known);
     }
-    let switch = || known("1").or_else(|| known("off").and_then(|_| known("auto")));
+    let switch = || known("1").or_else(|| known("on")).or_else(|| known("off").and(known("auto")));
     YES.contains(&text.as_str()).then(switch).flatten()
 }
 

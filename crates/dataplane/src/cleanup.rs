@@ -2,6 +2,7 @@
 //! attached, and removing everything of ours.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 use netlink_sys::protocols::NETLINK_NETFILTER;
@@ -34,6 +35,15 @@ pub fn overlaps(
         before.forget(&mut host);
     }
     Ok(facts::overlaps(&host, ranges))
+}
+
+/// Returns the host's global addresses with their interface names, each interface's most permanent
+/// address first. weft's own devices and IPVS service addresses are left out.
+pub fn global_addresses() -> Result<Vec<(String, IpAddr)>, DataplaneError> {
+    let read = || observe::host(&mut open()?).map_err(|e| failed("read addresses", &e));
+    let all = aside(read)??.addrs.into_iter();
+    let global = all.filter(|(interface, _, global)| *global && interface != facts::SERVICES);
+    Ok(global.map(|(interface, net, _)| (interface, net.addr())).collect())
 }
 
 /// Who has an interface of ours on this host.

@@ -568,7 +568,8 @@ fn underlay_conditions(
                 format!("the underlay address {address} is not on this node"),
                 "give it back to the node; without NODE_IP the agent follows a new one by itself. \
                  If NODE_IP names it: correct that and restart the agent, or take it out of a \
-                 DaemonSet, where it counts for every node",
+                 DaemonSet, where it counts for every node. With UPLINK, give that interface an \
+                 address",
             ),
             None => (
                 "no underlay address found on this node".to_owned(),

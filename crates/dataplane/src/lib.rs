@@ -46,10 +46,11 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 pub(crate) use apply::{BATCH, OpError, batch, route_header};
-pub use cleanup::{attached, cleanup, failed, overlaps};
+pub use cleanup::{attached, cleanup, failed, global_addresses, overlaps};
 pub use fastpath::{FlowBytes, Flows};
 pub use firewall::traffic::{Traffic, TrafficReader};
 pub use handle::{Dataplane, DataplaneHandle, WiredPod};
+use ipnet::IpNet;
 pub use observe::link_named;
 pub use refusal::AGAIN;
 use weft_netlink::socket::Refused;
@@ -89,6 +90,10 @@ pub struct DataplaneConfig {
     pub fast_path: bool,
     /// Tunnels are lightweight, if the kernel has such.
     pub lightweight: bool,
+    /// Traffic that leaves the pod CIDR is masqueraded.
+    pub masquerade: bool,
+    /// Destinations that are exempt from masquerading.
+    pub no_masquerade_cidrs: Vec<IpNet>,
     /// Pods keep their source ports towards the outside, where those are free.
     pub keeps_ports: bool,
     /// The network that this node had before, as long as something of it is left.
@@ -115,6 +120,8 @@ impl DataplaneConfig {
             enforces_policy: true,
             fast_path: false,
             lightweight: true,
+            masquerade: true,
+            no_masquerade_cidrs: Vec::new(),
             keeps_ports: false,
             before: None,
             run_dir: None,

@@ -21,6 +21,7 @@ pub mod event_queue;
 pub mod events;
 mod fallback;
 pub mod founding;
+mod internal_ips;
 mod key;
 mod kubeconfig;
 pub mod missing_agents;

@@ -1,4 +1,4 @@
-//! What leaves the pod network: with an address of this node, or not at all.
+//! Egress traffic: it is masqueraded or dropped, unless the configuration exempts its destination.
 
 use std::iter;
 use std::net::IpAddr;
@@ -8,10 +8,13 @@ use weft_proto::Family;
 use weft_proto::names::{BRIDGE, VXLAN};
 
 use super::ruleset::{Add, net};
+use crate::DataplaneConfig;
 use weft_netlink::UDP;
 use weft_netlink::nft::expr::{DROP, JUMP, RETURN, Rule};
 use weft_netlink::nft::nat::Ports;
 
+/// Chain that drops invalid egress packets. It exists only if some destinations are exempt.
+pub(super) const INVALID_CHAIN: &str = "invalid";
 /// Ports that anybody may have begin here.
 const FIRST: u16 = 1024;
 /// Rows of free ports that are shorter than this are not kept to: where two pods have the same port
@@ -24,19 +27,46 @@ const SHORT: u16 = 1024;
 ///
 /// Between pods they pass, by whatever way: a node may see only one direction of a connection. So
 /// does what somebody keeps from being tracked on purpose.
-pub(crate) fn astray(ranges: &[IpNet], add: &mut Add<'_>) {
+///
+/// Packets to destinations that are not masqueraded pass too, because they need no translation.
+pub(crate) fn astray(ranges: &[IpNet], config: &DataplaneConfig, add: &mut Add<'_>) {
+    if !config.masquerade {
+        return;
+    }
+    let has_exemptions = !config.no_masquerade_cidrs.is_empty();
+    if has_exemptions {
+        return_for(config.no_masquerade_cidrs.iter().copied(), INVALID_CHAIN, add);
+        add(INVALID_CHAIN, Rule::default().verdict(DROP, None));
+    }
+    let (verdict, target) = if has_exemptions { (JUMP, Some(INVALID_CHAIN)) } else { (DROP, None) };
     for range in ranges {
         let family = Family::of_net(range);
         let inside = ranges.iter().filter(|range| Family::of_net(range) == family);
         let pods = Rule::default().version(family).invalid().source(*range);
         let leaving = inside.fold(pods, |rule, range| rule.not_destination(*range));
-        add("forward", leaving.not_oif_prefix(BRIDGE).verdict(DROP, None));
+        add("forward", leaving.not_oif_prefix(BRIDGE).verdict(verdict, target));
+    }
+}
+
+/// Adds rules to `chain` that return for packets to these destinations.
+fn return_for(destinations: impl Iterator<Item = IpNet>, chain: &'static str, add: &mut Add<'_>) {
+    for cidr in destinations {
+        let rule = Rule::default().family(Family::of_net(&cidr)).destination(cidr);
+        add(chain, rule.verdict(RETURN, None));
     }
 }
 
 /// Masquerading. `taken` are ports that the kernel listens at: what is answered to them, it gets.
-/// `ports` says whether a pod's own port is kept where it is free.
-pub(crate) fn masquerade(ranges: &[IpNet], mut taken: Vec<u16>, ports: Ports, add: &mut Add<'_>) {
+pub(crate) fn masquerade(
+    ranges: &[IpNet],
+    mut taken: Vec<u16>,
+    config: &DataplaneConfig,
+    add: &mut Add<'_>,
+) {
+    if !config.masquerade {
+        return;
+    }
+    let ports = if config.keeps_ports { Ports::Kept } else { Ports::Random };
     for range in ranges {
         let pod = Rule::default().family(Family::of_net(range)).source(*range);
         let rule = pod.not_oif_prefix(BRIDGE);
@@ -45,10 +75,7 @@ pub(crate) fn masquerade(ranges: &[IpNet], mut taken: Vec<u16>, ports: Ports, ad
     let multicast6 =
         IpNet::new(IpAddr::from([0xff, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]), 8);
     let inside = ranges.iter().copied().chain([net([224, 0, 0, 0], 4)]).chain(multicast6.ok());
-    for range in inside {
-        let rule = Rule::default().family(Family::of_net(&range)).destination(range);
-        add("outside", rule.verdict(RETURN, None));
-    }
+    return_for(inside.chain(config.no_masquerade_cidrs.iter().copied()), "outside", add);
     taken.sort_unstable();
     let udp = || Rule::default().l4proto(UDP);
     let longest = longest(&taken);

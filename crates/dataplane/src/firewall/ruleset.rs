@@ -172,7 +172,9 @@ pub(crate) fn ruleset(wanted: Wanted<'_>) -> Ruleset {
     let mut out = Ruleset::default();
     let more: &[ChainSpec] = if host_ports { HOST_PORTS } else { &[] };
     let busy = wanted.config.fast_path.then_some(&(fast_path::CHAIN, None));
-    for (name, hook) in CHAINS.iter().chain(more).chain(busy) {
+    let has_exemptions = !wanted.config.no_masquerade_cidrs.is_empty();
+    let invalid = has_exemptions.then_some(&(egress::INVALID_CHAIN, None));
+    for (name, hook) in CHAINS.iter().chain(more).chain(busy).chain(invalid) {
         let hook =
             hook.map(|(kind, hook, priority)| Hook { kind: kind.to_owned(), hook, priority });
         let chain = Chain { hook, rules: Vec::new() };
@@ -209,8 +211,7 @@ pub(crate) fn ruleset(wanted: Wanted<'_>) -> Ruleset {
         dnat(wanted.own, wanted.overlay, &mut add);
     }
     marked(wanted.overlay, &mut add);
-    let ports = if wanted.config.keeps_ports { Ports::Kept } else { Ports::Random };
-    egress::masquerade(ranges, wanted.kernels_ports().collect(), ports, &mut add);
+    egress::masquerade(ranges, wanted.kernels_ports().collect(), wanted.config, &mut add);
     egress::tunnelled(ranges, &mut add);
     out
 }
@@ -312,7 +313,7 @@ fn filters(wanted: Wanted<'_>, add: &mut Add<'_>) {
     let circle = Rule::default().iif_prefix(VXLAN).oif_prefix(VXLAN).lacks_mark(relay::RELAYED);
     add("forward", circle.verdict(DROP, None));
     // Before the rule that ends the chain for SYNs and answers to them.
-    egress::astray(wanted.ranges, add);
+    egress::astray(wanted.ranges, wanted.config, add);
     if wanted.config.fast_path {
         fast_path::rules(add);
     }

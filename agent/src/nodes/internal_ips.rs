@@ -1,0 +1,60 @@
+//! Learns the members' InternalIPs for network policy when `UPLINK` is set.
+//!
+//! Policies name a node by its InternalIP, while its packets to pods come from its overlay address.
+//! Normally the node's gossip record links the two, because the InternalIP is its underlay address.
+//! With `UPLINK` it is not, so the link comes from the Node objects.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use weft_host::{aligned_timer, lock};
+use weft_kube::pace;
+use weft_proto::id::NodeId;
+
+use crate::daemon::App;
+
+const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// For more new members than this, one list of all Nodes is cheaper than a request for each.
+const MAX_SINGLE_LOOKUPS: usize = 8;
+
+/// Keeps the InternalIPs in the overlay address book up to date. Never returns.
+pub(crate) async fn follow(app: Arc<App>) {
+    let is_needed = !app.config.uplink.is_empty() && app.policy.is_some();
+    let Some(kube) = app.kubernetes.as_ref().filter(|_| is_needed).map(|wired| &wired.kube) else {
+        return std::future::pending().await;
+    };
+    let mut known = BTreeMap::new();
+    let mut next_refresh = Instant::now();
+    loop {
+        aligned_timer::wait(MEMBERSHIP_CHECK_INTERVAL).await;
+        let ledger = app.consensus.ledger();
+        let is_due = Instant::now() >= next_refresh;
+        let wanted = ledger.members().filter(|(node, _)| is_due || !known.contains_key(node));
+        let wanted: Vec<(NodeId, String)> =
+            wanted.map(|(node, member)| (node, member.name.clone())).collect();
+        if wanted.is_empty() {
+            continue;
+        }
+        let names: Vec<&str> = wanted.iter().map(|(_, name)| name.as_str()).collect();
+        let found = if names.len() > MAX_SINGLE_LOOKUPS {
+            kube.list_internal_ips().await
+        } else {
+            kube.get_internal_ips(&names).await
+        };
+        let Ok(mut found) = found else {
+            tokio::time::sleep(pace::spread(RETRY_INTERVAL, rand::random()).max(kube.rest())).await;
+            continue;
+        };
+        known.retain(|node, _| ledger.member(*node).is_some());
+        for (node, name) in wanted {
+            known.insert(node, found.remove(&name).unwrap_or_default());
+        }
+        if is_due {
+            let interval = pace::seldom(known.len(), 0);
+            next_refresh = Instant::now() + pace::spread(interval, rand::random());
+        }
+        lock(&app.overlay.book).set_internal_ips(&known);
+    }
+}

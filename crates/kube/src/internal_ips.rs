@@ -1,0 +1,44 @@
+//! Reads the InternalIPs of other Nodes.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use kube::api::{Api, ListParams};
+
+use super::node::Node;
+use super::{ApiPermission, Kube, KubeError};
+
+const PAGE_SIZE: u32 = 100;
+
+type InternalIpsByName = BTreeMap<String, Vec<IpAddr>>;
+
+impl Kube {
+    /// Returns the InternalIPs of all Nodes by name.
+    pub async fn list_internal_ips(&self) -> Result<InternalIpsByName, KubeError> {
+        const LIST: ApiPermission = ApiPermission::cluster("list", "nodes");
+        let nodes: Api<Node> = Api::all(self.client());
+        let mut params = ListParams::default().limit(PAGE_SIZE);
+        let mut found = BTreeMap::new();
+        loop {
+            let page = self.ask(LIST, nodes.list(&params)).await?;
+            for node in &page.items {
+                found.insert(node.metadata.name.clone().unwrap_or_default(), node.internal());
+            }
+            match page.metadata.continue_.filter(|token| !token.is_empty()) {
+                Some(token) => params = params.continue_token(&token),
+                None => return Ok(found),
+            }
+        }
+    }
+
+    /// Returns the InternalIPs of those of the named Nodes that exist.
+    pub async fn get_internal_ips(&self, names: &[&str]) -> Result<InternalIpsByName, KubeError> {
+        let mut found = BTreeMap::new();
+        for name in names {
+            if let Some(node) = self.node(name).await? {
+                found.insert((*name).to_owned(), node.internal());
+            }
+        }
+        Ok(found)
+    }
+}
