@@ -1,5 +1,6 @@
 //! `agent takeover` for nodes of the cluster: says what would happen, or does it, one node after another.
 
+mod notes;
 mod progress;
 mod screen;
 
@@ -63,6 +64,9 @@ pub(super) fn go(
         Output::Text => Out::default().text(&text),
         Output::Json => Ok(()),
     };
+    if nodes.iter().any(|node| !node.notes.is_empty()) {
+        say(notes::lines(&nodes))?;
+    }
     let (mut done, mut founding, mut stopped) = (Vec::new(), Vec::new(), None);
     for node in plan(&nodes, names, wish).map_err(anyhow::Error::msg)? {
         match bring(client, &node.name, wish, &mut say) {

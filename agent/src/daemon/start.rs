@@ -191,6 +191,7 @@ async fn serve(mut config: Config) -> Result<End> {
         }
     };
 
+    takeover::masquerade::apply_stored(&mut config);
     let before = takeover::record(&config);
     tokio::select! {
         () = takeover::await_predecessor(&config, before.as_ref()) => {}

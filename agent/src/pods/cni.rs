@@ -13,6 +13,7 @@ use serde_json::Value;
 use weft_proto::api::{Condition, Health, Reason};
 
 use super::conflist::{self, Merged};
+use super::multus::{self, DefaultNetwork};
 use super::sweep;
 use crate::cli::Cleaned;
 use weft_config::Config;
@@ -72,7 +73,8 @@ impl InstallError {
     }
 }
 
-fn replace(path: &Path, content: &[u8], mode: u32) -> Result<bool, InstallError> {
+/// Writes a file unless it already has this content and mode. Returns true if it was written.
+pub(crate) fn replace(path: &Path, content: &[u8], mode: u32) -> Result<bool, InstallError> {
     let fail = |source| InstallError { path: path.to_owned(), source };
     if fs::read(path).is_ok_and(|old| old == content)
         && fs::metadata(path).is_ok_and(|m| m.permissions().mode() & 0o777 == mode)
@@ -113,16 +115,33 @@ impl InTheWay {
     }
 }
 
-/// Installs plugin and configuration; returns what is in their way. Waits for the disk.
-pub(crate) fn install(config: &Config, text: &str) -> Result<InTheWay, InstallError> {
-    install_plugin(config)?;
-    let damaged = install_conflist(config, text)?;
-    Ok(InTheWay { ahead: ahead(config), damaged })
+/// Returns the directories in which runtimes look for configuration, the old network's first.
+pub(crate) fn conf_dirs(config: &Config) -> impl Iterator<Item = &Path> {
+    [&config.old_cni_conf_dir, &config.cni_conf_dir].into_iter().flatten().map(PathBuf::as_path)
+}
+
+/// Returns the directories in which runtimes look for plugins, the old network's first.
+fn bin_dirs(config: &Config) -> impl Iterator<Item = &Path> {
+    [&config.old_cni_bin_dir, &config.cni_bin_dir].into_iter().flatten().map(PathBuf::as_path)
+}
+
+/// Installs the plugin binary in every plugin directory. Waits for the disk.
+pub(crate) fn install_plugins(config: &Config) -> Result<(), InstallError> {
+    bin_dirs(config).try_for_each(install_plugin)
+}
+
+/// Installs the configuration in every directory; returns what is in its way. Waits for the disk.
+pub(crate) fn install_conflists(config: &Config, text: &str) -> Result<InTheWay, InstallError> {
+    let mut found = InTheWay::default();
+    for dir in conf_dirs(config) {
+        found.damaged = install_conflist(dir, text)?.or(found.damaged);
+        found.ahead = found.ahead.or_else(|| ahead(dir));
+    }
+    Ok(found)
 }
 
 /// Installs the plugin binary that lies beside the agent.
-fn install_plugin(config: &Config) -> Result<(), InstallError> {
-    let Some(dir) = &config.cni_bin_dir else { return Ok(()) };
+fn install_plugin(dir: &Path) -> Result<(), InstallError> {
     let to = dir.join(PLUGIN);
     let fail = |source| InstallError { path: to.clone(), source };
     let beside = std::env::current_exe().map_err(fail)?.with_file_name(PLUGIN);
@@ -160,11 +179,7 @@ fn lend_loopback(dir: &Path) -> Result<bool, InstallError> {
 /// Another mode stays, unless others may write: a mesh writes the file anew whenever somebody else
 /// has, with a mode of its own, and that would go on for ever. Returns a file beside it that no
 /// runtime can read.
-fn install_conflist(
-    config: &Config,
-    text: &str,
-) -> Result<Option<(PathBuf, String)>, InstallError> {
-    let Some(dir) = &config.cni_conf_dir else { return Ok(None) };
+fn install_conflist(dir: &Path, text: &str) -> Result<Option<(PathBuf, String)>, InstallError> {
     let to = dir.join(CONFLIST);
     let there = fs::read(&to).unwrap_or_default();
     let appended = conflist::appended(dir);
@@ -187,13 +202,12 @@ fn install_conflist(
 
 /// Our configuration is there, and runtimes take it.
 pub(crate) fn is_in_use(config: &Config) -> bool {
-    let there = config.cni_conf_dir.as_ref().is_some_and(|dir| dir.join(CONFLIST).exists());
-    there && ahead(config).is_none()
+    let is_first = |dir: &Path| dir.join(CONFLIST).exists() && ahead(dir).is_none();
+    config.cni_conf_dir.is_some() && conf_dirs(config).all(is_first)
 }
 
 /// The configuration that runtimes take instead of ours.
-fn ahead(config: &Config) -> Option<PathBuf> {
-    let dir = config.cni_conf_dir.as_ref()?;
+fn ahead(dir: &Path) -> Option<PathBuf> {
     let entries = fs::read_dir(dir).ok()?.flatten();
     let files = entries.filter(|entry| entry.file_type().is_ok_and(|kind| !kind.is_dir()));
     let names = files.filter_map(|entry| entry.file_name().into_string().ok());
@@ -202,7 +216,7 @@ fn ahead(config: &Config) -> Option<PathBuf> {
 }
 
 /// Runtimes take the first file by name. It may lead to us all the same: as a list with our
-/// plugin in it, or through Multus, which else passes on to the next file.
+/// plugin in it, or through Multus, which passes on to the next file if it names no default network.
 fn first(mut names: Vec<String>, read: impl Fn(&str) -> Vec<u8>) -> Option<String> {
     names.retain(|name| name.as_str() < CONFLIST);
     names.retain(|name| is_configuration(name));
@@ -211,13 +225,16 @@ fn first(mut names: Vec<String>, read: impl Fn(&str) -> Vec<u8>) -> Option<Strin
         let text = read(&name);
         // What is no JSON stops some runtimes, and so is in the way as well.
         let conf: Value = serde_json::from_slice(&text).unwrap_or_default();
-        let multus = calls(&conf, "multus") || calls(&conf, "multus-shim");
-        if calls(&conf, PLUGIN) || multus && String::from_utf8_lossy(&text).contains(CONFLIST) {
-            return None;
-        }
-        if !multus {
-            return Some(name);
-        }
+        let leads_to_weft = match multus::default_network(&conf) {
+            _ if calls(&conf, PLUGIN) => true,
+            Some(DefaultNetwork::File(file)) => {
+                let target = || serde_json::from_slice(&read(file)).unwrap_or_default();
+                file == CONFLIST || calls(&target(), PLUGIN)
+            }
+            Some(DefaultNetwork::Named(_) | DefaultNetwork::Unspecified) => continue,
+            Some(DefaultNetwork::Embedded(_)) | None => false,
+        };
+        return (!leads_to_weft).then_some(name);
     }
     None
 }
@@ -228,7 +245,7 @@ pub(crate) fn is_configuration(name: &str) -> bool {
 }
 
 /// This plugin is named anywhere in a configuration.
-fn calls(conf: &Value, plugin: &str) -> bool {
+pub(crate) fn calls(conf: &Value, plugin: &str) -> bool {
     match conf {
         Value::Object(fields) => {
             fields.get("type").is_some_and(|kind| kind == plugin)
@@ -241,16 +258,13 @@ fn calls(conf: &Value, plugin: &str) -> bool {
 
 /// Removes all of it (`agent cleanup`); what was there, and what could not be removed.
 pub(crate) fn uninstall(config: &Config) -> Cleaned {
-    let lent = config.cni_bin_dir.as_ref().map(|d| d.join(LOOPBACK));
-    let files = [
-        lent.filter(|path| fs::read_link(path).is_ok_and(|to| to == Path::new(PLUGIN))),
-        config.cni_conf_dir.as_ref().map(|d| d.join(FIRST)),
-        config.cni_conf_dir.as_ref().map(|d| d.join(CONFLIST)),
-        config.cni_conf_dir.as_ref().map(|d| d.join(UNUSABLE)),
-        config.cni_bin_dir.as_ref().map(|d| d.join(PLUGIN)),
-    ];
+    let is_lent = |path: &PathBuf| fs::read_link(path).is_ok_and(|to| to == Path::new(PLUGIN));
+    let lent = bin_dirs(config).map(|dir| dir.join(LOOPBACK)).filter(is_lent);
+    let lists =
+        conf_dirs(config).flat_map(|dir| [FIRST, CONFLIST, UNUSABLE].map(|name| dir.join(name)));
+    let files = lent.chain(lists).chain(bin_dirs(config).map(|dir| dir.join(PLUGIN)));
     let mut cleaned = Cleaned::default();
-    for file in files.into_iter().flatten() {
+    for file in files {
         let path = file.display();
         match fs::remove_file(&file) {
             Ok(()) => cleaned.removed.push(path.to_string()),
@@ -344,7 +358,7 @@ mod tests {
         let config = Config::parse(&env, &Flags::new()).unwrap();
         let path = dir.join(CONFLIST);
         let installed = |text: &str| {
-            install_conflist(&config, text).unwrap();
+            install_conflist(&dir, text).unwrap();
             fs::read_to_string(&path).unwrap()
         };
         let ours = weft_proto::cni::conflist(&ConflistOptions::default());
@@ -401,11 +415,9 @@ mod tests {
     #[test]
     fn a_damaged_file_beside_our_list_is_named() {
         let dir = TempDir::new();
-        let env = MapEnv::new([("CNI_CONF_DIR", dir.to_str().unwrap())]);
-        let config = Config::parse(&env, &Flags::new()).unwrap();
         let ours = weft_proto::cni::conflist(&ConflistOptions::default());
         let damage = || {
-            let damaged = install_conflist(&config, &ours).unwrap();
+            let damaged = install_conflist(&dir, &ours).unwrap();
             InTheWay { ahead: None, damaged }.damage()
         };
         assert!(damage().is_none());
@@ -453,6 +465,12 @@ mod tests {
         assert_eq!(found(&[weave, ours, cilium]).as_deref(), Some(cilium.0));
         assert_eq!(found(&[weave, ours, ("00-multus.conf", MULTUS)]).as_deref(), Some(weave.0));
         assert_eq!(found(&[weave, ours, ("00-multus.conf", TO_US)]), None);
+        let thin = format!(r#"{{"type":"multus","delegates":[{WEAVE}]}}"#);
+        let thick = TO_US.replace(CONFLIST, weave.0);
+        for stale in [thin, thick] {
+            let name = found(&[ours, ("00-multus.conf", &stale), weave]);
+            assert_eq!(name.as_deref(), Some("00-multus.conf"), "{stale}");
+        }
     }
 
     #[test]

@@ -8,10 +8,10 @@ use weft_host::machine;
 use weft_proto::api::{Condition, Health, Reason};
 use weft_proto::cni::{ConflistOptions, conflist};
 
-use super::cni;
+use super::{cni, multus};
 use crate::api::backend::Backend;
 use crate::daemon::App;
-use crate::takeover::{makes_pods, set_aside};
+use crate::takeover::{cni_files, makes_pods};
 
 /// Plugin at once, configuration once ADD can be served.
 pub(crate) async fn run(app: Arc<App>) {
@@ -29,10 +29,15 @@ pub(crate) async fn run(app: Arc<App>) {
         if app.readiness().ready && makes_pods(&app) {
             let (here, text) = (Arc::clone(&app), Arc::clone(&text));
             let install = move || {
-                let installed = cni::install(&here.config, &text)?;
-                // Not before there is another, or the runtime would have no network for a moment.
-                let moved = here.before.as_ref().is_some_and(|it| set_aside(&here.config, it));
-                if moved { cni::install(&here.config, &text) } else { Ok(installed) }
+                let config = &here.config;
+                cni::install_plugins(config)?;
+                if let Some(record) = &here.before {
+                    cni_files::carry_over_plugins(config, record, &text)?;
+                    // weft's file comes first, or the runtime would have no network for a moment.
+                    cni::install_conflists(config, &text)?;
+                    cni_files::activate_weft(config, record);
+                }
+                cni::install_conflists(config, &text)
             };
             match machine::blocking(install).await {
                 Ok(Ok(found)) => {
@@ -55,7 +60,19 @@ pub(crate) async fn run(app: Arc<App>) {
 }
 
 fn not_first(path: &Path) -> Condition {
+    let is_multus = multus::entry(&cni_files::read(path)).is_some();
     let path = path.display();
+    if is_multus {
+        return Condition::new(
+            Health::Broken,
+            Reason::CniNotFirst,
+            format!(
+                "Multus delegates to another network than weft in {path}: new pods get that network"
+            ),
+            "move that network's file out of the same directory, restart the Multus pod on this node so \
+             that it chooses weft, then delete the pods that were started meanwhile",
+        );
+    }
     Condition::new(
         Health::Broken,
         Reason::CniNotFirst,

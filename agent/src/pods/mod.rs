@@ -6,6 +6,7 @@ pub(crate) mod cni;
 pub(crate) mod conflist;
 pub(crate) mod foreign_addresses;
 pub(crate) mod installer;
+pub(crate) mod multus;
 pub(crate) mod policy;
 pub(crate) mod policy_feed;
 pub(crate) mod remote_pod_lookup;

@@ -11,6 +11,8 @@ use weft_proto::api::PortMapping;
 use weft_proto::attachment::AttachmentKey;
 use weft_proto::cni::port_mappings;
 
+/// Cache directories below `CNI_CACHE_DIR`: of containerd and CRI-O, of cri-dockerd, and of Multus.
+const RESULT_DIRS: [&str; 3] = ["results", "cache/results", "multus/results"];
 /// Larger files are none of libcni's.
 const MOST_BYTES: u64 = 1 << 20;
 
@@ -32,17 +34,22 @@ pub(crate) struct Attached {
     pub(crate) port_mappings: Vec<PortMapping>,
 }
 
-/// All that can be read in the cache of libcni, which is `dir`.
-pub(crate) fn read(dir: &Path) -> std::io::Result<Vec<Attached>> {
+/// Reads all cached attachments below `dir`, newest first.
+///
+/// The order matters because entries outlive a reboot, and Canal gives the new sandbox of a pod the
+/// same interface name as the old one.
+pub(crate) fn read(dir: &Path) -> Vec<Attached> {
+    let dirs = RESULT_DIRS.iter().filter_map(|results| fs::read_dir(dir.join(results)).ok());
     let mut found = Vec::new();
-    for entry in fs::read_dir(dir.join("results"))?.flatten() {
-        let small = entry.metadata().is_ok_and(|file| file.is_file() && file.len() <= MOST_BYTES);
+    for entry in dirs.flatten().flatten() {
+        let small = entry.metadata().ok().filter(|file| file.is_file() && file.len() <= MOST_BYTES);
+        let Some(modified) = small.and_then(|file| file.modified().ok()) else { continue };
         // One that goes at this moment is of a pod that does.
-        let text = if small { fs::read(entry.path()).unwrap_or_default() } else { Vec::new() };
-        found.extend(parse(&text).map(|pod| Attached { file: entry.path(), ..pod }));
+        let text = fs::read(entry.path()).unwrap_or_default();
+        found.extend(parse(&text).map(|pod| (modified, Attached { file: entry.path(), ..pod })));
     }
-    found.sort_by(|a, b| a.key.cmp(&b.key));
-    Ok(found)
+    found.sort_by_key(|(modified, _)| std::cmp::Reverse(*modified));
+    found.into_iter().map(|(_, pod)| pod).collect()
 }
 
 /// One file. Nothing if it is of another kind.

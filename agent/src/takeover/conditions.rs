@@ -1,5 +1,6 @@
 //! What an operator hears of a takeover.
 
+use ipnet::IpNet;
 use weft_proto::api::{Condition, Health, Reason};
 
 use super::survey::{Network, Plan};
@@ -32,11 +33,11 @@ pub(super) fn waiting(network: &Network, plan: &Plan) -> Condition {
     )
 }
 
-pub(super) fn blocked(network: &Network, obstacles: &[String]) -> anyhow::Error {
+pub(super) fn blocked(plugin: &str, obstacles: &[String]) -> anyhow::Error {
     Blocked(Condition::new(
         Health::Broken,
         Reason::OldNetwork,
-        format!("{} is this node's network, and weft cannot take it over", network.plugin),
+        format!("{plugin} is this node's network, and weft cannot take it over"),
         obstacles.join("; "),
     ))
     .into()
@@ -48,6 +49,16 @@ pub(super) fn blocks_missing(why: &str) -> Condition {
         Reason::TakeoverUnfinished,
         format!("this node does not have its whole part of the pod network yet: {why}"),
         "weft tries again by itself; running pods are not affected",
+    )
+}
+
+pub(super) fn block_taken(block: &IpNet) -> Condition {
+    Condition::new(
+        Health::Degraded,
+        Reason::TakeoverUnfinished,
+        format!("{block} is in this node's pod subnet, but belongs to another node"),
+        "pods here in that block may be unreachable from other nodes; find the node whose \
+         cni0 has this subnet by mistake, and run `agent takeover --undo` with its name",
     )
 }
 

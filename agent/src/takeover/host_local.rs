@@ -2,17 +2,76 @@
 //! address in use, with its container. Beside them, flannel's plugin keeps one for each container, and
 //! frees no address without it.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::ErrorKind;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use weft_config::Config;
-use weft_proto::attachment::Alias;
+use weft_proto::attachment::{Alias, AttachmentKey};
 
 use super::Record;
 use super::cache::{self, Attached};
 use super::networks::Kind;
+
+/// Number of free addresses at the end of the node's subnet that are left to late pods.
+const LATE_POD_ADDRESSES: usize = 16;
+/// A reservation that is older than this belongs to a finished ADD, or has leaked.
+const PENDING_ADD_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Makes `host-local` continue near the end of the node's subnet.
+///
+/// The old plugin may still start a pod after the takeover. It does not know weft's leases, and both
+/// would otherwise assign the lowest free address.
+pub(super) fn move_cursor(config: &Config, record: &Record) -> std::io::Result<()> {
+    let Some(dir) = reservations(&config.cni_cache_dir, &record.name) else { return Ok(()) };
+    let _lock = lock(&dir)?;
+    let parts = record.parts();
+    for (range_index, gateway) in record.gateways().iter().enumerate() {
+        let Some(part) = parts.iter().find(|part| part.contains(&gateway.addr())) else { continue };
+        let mut free = part.hosts().rev().filter(|ip| !dir.join(ip.to_string()).exists());
+        if let Some(cursor) = free.nth(LATE_POD_ADDRESSES) {
+            fs::write(dir.join(format!("last_reserved_ip.{range_index}")), cursor.to_string())?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the addresses that `host-local` has just reserved, whose ADD may still be running.
+pub(super) fn pending(config: &Config, record: &Record) -> Vec<(AttachmentKey, Vec<IpAddr>)> {
+    let dir = reservations(&config.cni_cache_dir, &record.name);
+    let entries = dir.and_then(|dir| fs::read_dir(dir).ok()).into_iter().flatten().flatten();
+    let recent = entries.filter_map(|entry| {
+        let age = entry.metadata().ok()?.modified().ok()?.elapsed().ok()?;
+        let address: IpAddr = entry.file_name().to_str()?.parse().ok()?;
+        let holder = fs::read_to_string(entry.path()).ok()?;
+        let (container, ifname) = holder.split_once("\r\n")?;
+        let key = AttachmentKey { container_id: container.to_owned(), ifname: ifname.to_owned() };
+        let is_own = record.gateways().iter().any(|subnet| subnet.contains(&address));
+        (is_own && age < PENDING_ADD_TIMEOUT).then_some((key, address))
+    });
+    let mut by_key = BTreeMap::<AttachmentKey, Vec<IpAddr>>::new();
+    recent.for_each(|(key, address)| by_key.entry(key).or_default().push(address));
+    by_key.into_iter().collect()
+}
+
+/// Returns true if flannel's plugin has passed `ipMasq` to the bridge plugin for some pod.
+pub(super) fn flannel_sets_ip_masq(config: &Config) -> bool {
+    let mut files =
+        fs::read_dir(config.cni_cache_dir.join("flannel")).into_iter().flatten().flatten();
+    files.any(|file| super::cni_files::read(&file.path())["ipMasq"].is_boolean())
+}
+
+/// Takes the lock that `host-local` holds while it changes `dir`.
+fn lock(dir: &Path) -> std::io::Result<File> {
+    fs::create_dir_all(dir)?;
+    let lock = File::options().create(true).append(true).open(dir.join("lock"))?;
+    lock.lock()?;
+    Ok(lock)
+}
 
 /// Frees the addresses of pods that have ended while they were weft's, and takes those of pods that weft
 /// has made. `pods` are all that live.
@@ -20,9 +79,7 @@ pub(super) fn hand_back(config: &Config, record: &Record, pods: &[Alias]) -> Res
     let root = &config.cni_cache_dir;
     let Some(dir) = reservations(root, &record.name) else { return Ok(()) };
     let write = || {
-        fs::create_dir_all(&dir)?;
-        let lock = File::options().create(true).append(true).open(dir.join("lock"))?;
-        lock.lock()?;
+        let _lock = lock(&dir)?;
         for pod in pods.iter().filter(|pod| pod.origin.is_none()) {
             copy_delegation(root, &pod.key.container_id)?;
             for address in &pod.addresses {
@@ -73,7 +130,7 @@ fn is_name(name: &str) -> bool {
 }
 
 fn cached(root: &Path, network: &str) -> impl Iterator<Item = Attached> {
-    let all = cache::read(root).unwrap_or_default().into_iter();
+    let all = cache::read(root).into_iter();
     all.filter(move |pod| pod.network == network && is_name(&pod.key.container_id))
 }
 

@@ -6,9 +6,14 @@
 //! to follow.
 
 mod cache;
+mod chained;
+pub(crate) mod cni_files;
+mod cni_survey;
 mod conditions;
 mod flannel;
 mod host_local;
+mod interfaces;
+pub(crate) mod masquerade;
 mod networks;
 mod report;
 pub(crate) mod steering;
@@ -20,8 +25,7 @@ pub(crate) mod wish;
 
 use std::fs;
 use std::net::IpAddr;
-use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,8 +40,7 @@ use weft_proto::settings::{EncryptionMode, Takeover};
 
 use crate::daemon::App;
 use crate::daemon::range::check_beside;
-use crate::pods::cni;
-use conditions::{blocked, blocks_missing, clash, half_way, waiting};
+use conditions::{block_taken, blocked, blocks_missing, clash, half_way, waiting};
 use networks::Kind;
 use survey::{Network, PAUSE_INSTEAD, Plan};
 use weft_cluster::leases::{BackendError, LeaseFacts, http_key};
@@ -81,6 +84,9 @@ pub(crate) struct Record {
     /// That network's agent has yet to hear who has which address.
     #[serde(default)]
     untold: bool,
+    /// What the operator has to know until the takeover is finished.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    notes: Vec<String>,
 }
 
 impl Record {
@@ -138,30 +144,46 @@ pub(crate) fn begin(config: &Config) -> Result<Option<Record>> {
         if !record.undo {
             return Ok(Some(record));
         }
+        masquerade::store(config, None)?;
         undo::give_back_all(config, &record)?;
     }
     if config.takeover == Takeover::Off {
         return Ok(None);
     }
-    let Some(network) = network(config) else { return Ok(None) };
-    let Some((kind, name)) = network.supported() else {
-        return Err(blocked(&network, &[UNSUPPORTED.to_owned()]));
+    let Some((dir, network)) = cni_survey::find_network(config) else {
+        let unconfigured = cni_survey::find_unconfigured_network(config)?;
+        return unconfigured.map_or(Ok(None), |(plugin, why)| Err(blocked(plugin, &[why])));
     };
-    let plan = examine(config, kind, name)?;
+    let Some((kind, name)) = network.supported() else {
+        return Err(blocked(&network.plugin, &[UNSUPPORTED.to_owned()]));
+    };
+    let plan = examine(config, (dir, &network), kind, name)?;
     if !plan.obstacles.is_empty() {
-        return Err(blocked(&network, &plan.obstacles));
+        return Err(blocked(&network.plugin, &plan.obstacles));
     }
     if config.takeover != Takeover::On {
         return Err(Blocked(waiting(&network, &plan)).into());
     }
     let Some(gateway) = plan.gateways.first().copied() else { return Ok(None) };
     if let Err(error) = kind.reserve(gateway, &plan.parts) {
-        return Err(blocked(&network, &[format!("{error:#}")]));
+        return Err(blocked(&network.plugin, &[format!("{error:#}")]));
     }
+    masquerade::store(config, plan.masquerading.as_ref())?;
+    plan.notes.iter().for_each(|note| tracing::info!("{note}"));
     let (bridge, gateway6, parts) = (name.to_owned(), plan.gateways.get(1).copied(), plan.parts);
     let Network { file, name, plugin, .. } = network;
-    let record =
-        Record { plugin, file, name, bridge, gateway, gateway6, parts, undo: false, untold: false };
+    let record = Record {
+        plugin,
+        file,
+        name,
+        bridge,
+        gateway,
+        gateway6,
+        parts,
+        undo: false,
+        untold: false,
+        notes: plan.notes,
+    };
     record.write(config)?;
     tracing::info!(
         pods = plan.pods.len(),
@@ -171,24 +193,30 @@ pub(crate) fn begin(config: &Config) -> Result<Option<Record>> {
     Ok(Some(record))
 }
 
-/// The network that runtimes use on this node, if it is not weft: they take the first file by name.
-fn network(config: &Config) -> Option<Network> {
-    let dir = config.cni_conf_dir.as_ref()?;
-    let files = fs::read_dir(dir).ok()?.flatten();
-    let mut names: Vec<String> =
-        files.filter_map(|entry| entry.file_name().into_string().ok()).collect();
-    names.retain(|name| cni::is_configuration(name));
-    names.sort_unstable();
-    survey::network(names.into_iter().map(|name| {
-        let text = fs::read(dir.join(&name)).unwrap_or_default();
-        (name, text)
-    }))
-}
-
-/// What would happen, and all that is in the way.
-fn examine(config: &Config, kind: Kind, name: &str) -> Result<Plan> {
+/// Works out what a takeover would do, and finds all obstacles. `dir` has the network's file.
+fn examine(
+    config: &Config,
+    (dir, network): (&Path, &Network),
+    kind: Kind,
+    name: &str,
+) -> Result<Plan> {
     let mut plan = survey_node(config, kind, name, &kind.on_node(name)?)?;
+    if kind != Kind::Weave {
+        interfaces::examine(config, &kind.predecessor(name, &plan.gateways), &mut plan)?;
+    }
     kind.judge(config, &mut plan)?;
+    cni_survey::examine(config, dir, network, &mut plan);
+    let expects_masquerading = match kind {
+        Kind::Weave => true,
+        Kind::Canal => false,
+        Kind::Flannel => {
+            !cni_survey::disables_ip_masq(dir, network)
+                && (plan.pods.is_empty() || host_local::flannel_sets_ip_masq(config))
+        }
+    };
+    if !plan.gateways.is_empty() {
+        masquerade::examine(config, expects_masquerading, &mut plan)?;
+    }
     if let Some(option) = missing_kernel_option(plan.gateways.iter().any(|it| it.addr().is_ipv6()))
     {
         plan.obstacles.push(format!("this kernel has no {option}: {PAUSE_INSTEAD}"));
@@ -209,7 +237,7 @@ fn examine(config: &Config, kind: Kind, name: &str) -> Result<Plan> {
 fn survey_node(config: &Config, kind: Kind, name: &str, layout: &Layout) -> Result<Plan> {
     let mut cache = Vec::new();
     if !layout.devices.is_empty() {
-        cache = cache::read(&config.cni_cache_dir).unwrap_or_default();
+        cache = cache::read(&config.cni_cache_dir);
         kind.complete(&mut cache, layout)?;
     }
     Ok(survey::plan(name, layout, &cache, &config.ranges))
@@ -239,6 +267,7 @@ pub(crate) async fn before_all(app: &Arc<App>) -> Result<()> {
     let here = Arc::clone(app);
     let all = move || {
         record.predecessor().answer_for_pods()?;
+        divert_old_ipam(&here, &record);
         if adopt(&here, &record)? {
             spare(&here, &record);
         }
@@ -247,10 +276,19 @@ pub(crate) async fn before_all(app: &Arc<App>) -> Result<()> {
     machine::blocking(all).await?
 }
 
+/// Keeps the old network's IPAM away from the addresses that weft assigns next.
+fn divert_old_ipam(app: &App, record: &Record) {
+    if record.kind() != Kind::Weave
+        && let Err(error) = host_local::move_cursor(&app.config, record)
+    {
+        tracing::debug!(%error, "cannot move host-local's allocation cursor");
+    }
+}
+
 /// Keeps addresses for pods that the other network is attaching. The sweep frees those of which nothing
 /// comes.
 fn spare(app: &App, record: &Record) {
-    for (key, addresses) in record.kind().under_way(&record.parts) {
+    for (key, addresses) in record.kind().under_way(&app.config, record) {
         let host_ifname = names::host_ifname(&key.container_id, &key.ifname);
         let facts = LeaseFacts { host_ifname, ..LeaseFacts::default() };
         if app.ipam.lease(&key).is_none()
@@ -287,6 +325,7 @@ pub(crate) fn adopt(app: &App, record: &Record) -> Result<bool> {
     if taken.is_empty() {
         return Ok(false);
     }
+    divert_old_ipam(app, record);
     weft_dataplane::takeover::adopt(&app.config.node_name, &taken, &record.predecessor())?;
     tracing::info!(pods = taken.len(), "taken over from {}", record.plugin);
     Ok(true)
@@ -313,12 +352,12 @@ async fn claim(app: &App, record: &Record) {
                 let Some(address) = block.hosts().nth(1) else { continue };
                 match app.claim_block(address, PATIENCE).await {
                     Ok(true) => {}
-                    Ok(false) => refused = Some(format!("{block} belongs to another node")),
-                    Err(error) => refused = Some(error.to_string()),
+                    Ok(false) => refused = Some(block_taken(block)),
+                    Err(error) => refused = Some(blocks_missing(&error.to_string())),
                 }
             }
             let done = missing.is_empty();
-            app.condition(Reason::TakeoverUnfinished, refused.map(|why| blocks_missing(&why)));
+            app.condition(Reason::TakeoverUnfinished, refused);
             if done {
                 return;
             }
@@ -369,35 +408,4 @@ async fn take_host_ports(app: &App) {
 /// A node that gives its pods back makes no new ones.
 pub(crate) fn makes_pods(app: &App) -> bool {
     app.before.is_none() || app.config.takeover != Takeover::Undo
-}
-
-/// Takes the other network's configuration out of the runtimes' way; true if it was there. Its agent
-/// may write it again at any time, and pods that it makes get addresses that weft has given to others.
-/// So weft's comes first by name.
-pub(crate) fn set_aside(config: &Config, record: &Record) -> bool {
-    let Some(dir) = &config.cni_conf_dir else { return false };
-    if let Err(error) = symlink(cni::CONFLIST, dir.join(cni::FIRST))
-        && error.kind() != std::io::ErrorKind::AlreadyExists
-    {
-        tracing::warn!("cannot make {} in {}: {error}", cni::FIRST, dir.display());
-    }
-    let path = dir.join(&record.file);
-    match fs::rename(&path, off(&path)) {
-        Ok(()) => {
-            tracing::info!("{} is now {}", path.display(), off(&path).display());
-            true
-        }
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => false,
-        Err(error) => {
-            tracing::warn!("cannot rename {}: {error}", path.display());
-            false
-        }
-    }
-}
-
-/// No runtime reads a file of this name.
-fn off(path: &Path) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(".off");
-    name.into()
 }

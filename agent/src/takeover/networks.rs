@@ -119,10 +119,14 @@ impl Kind {
     }
 
     /// Pods that the old network is attaching at this moment.
-    pub(super) fn under_way(self, parts: &[IpNet]) -> Vec<(AttachmentKey, Vec<IpAddr>)> {
+    pub(super) fn under_way(
+        self,
+        config: &Config,
+        record: &Record,
+    ) -> Vec<(AttachmentKey, Vec<IpAddr>)> {
         match self {
-            Self::Flannel | Self::Canal => Vec::new(),
-            Self::Weave => weave::under_way(parts),
+            Self::Flannel | Self::Canal => host_local::pending(config, record),
+            Self::Weave => weave::under_way(&record.parts),
         }
     }
 

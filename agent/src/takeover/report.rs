@@ -1,12 +1,15 @@
 //! What there is to take over on this node, and what is in the way.
 
 use anyhow::Result;
+use ipnet::IpNet;
 use serde::Serialize;
 use weft_proto::api::Stage;
 use weft_proto::attachment::Alias;
 
-use super::survey::Network;
-use super::{Record, UNSUPPORTED, examine, network, record};
+use super::cni_survey::{find_network, find_unconfigured_network};
+use super::survey::Plan;
+use super::{UNSUPPORTED, examine, record};
+use crate::nodes::uplink;
 use weft_config::Config;
 
 /// This node, as it is.
@@ -19,30 +22,31 @@ pub(super) struct Found {
     pub(super) pods: Vec<Alias>,
     /// What stands in the way.
     pub(super) obstacles: Vec<String>,
+    /// What the takeover keeps, and what the operator still has to do.
+    pub(super) notes: Vec<String>,
+    /// The pod subnets that flannel has assigned to this node.
+    pub(super) subnets: Vec<IpNet>,
 }
 
 pub(super) fn find(config: &Config) -> Result<Found> {
-    let record = record(config);
-    let stage = if record.is_some() { Stage::Over } else { Stage::Before };
-    let taken = |record: Record| Network {
-        file: record.file,
-        name: record.name,
-        plugin: record.plugin,
-        bridge: Some(record.bridge),
-    };
-    let Some(network) = record.clone().map(taken).or_else(|| network(config)) else {
+    let blocked = |obstacle: String| Plan { obstacles: vec![obstacle], ..Plan::default() };
+    let (stage, plugin, plan) = if let Some(record) = record(config) {
+        let (plan, subnets) = (record.survey(config)?, record.predecessor().subnets);
+        (Stage::Over, record.plugin, Plan { subnets, notes: record.notes, ..plan })
+    } else if let Some((dir, network)) = find_network(config) {
+        let plan = match network.supported() {
+            Some((kind, name)) => examine(config, (dir, &network), kind, name)?,
+            None => blocked(UNSUPPORTED.to_owned()),
+        };
+        (Stage::Before, network.plugin, plan)
+    } else if let Some((plugin, obstacle)) = find_unconfigured_network(config)? {
+        (Stage::Before, plugin.to_owned(), blocked(obstacle))
+    } else {
         return Ok(Found::default());
     };
-    let Some((kind, name)) = network.supported() else {
-        let obstacles = vec![UNSUPPORTED.to_owned()];
-        return Ok(Found { stage, network: Some(network.plugin), pods: Vec::new(), obstacles });
-    };
-    let plan = match record {
-        Some(record) => record.survey(config)?,
-        None => examine(config, kind, name)?,
-    };
-    let pods = plan.pods.into_iter().map(|pod| pod.alias).collect();
-    Ok(Found { stage, network: Some(network.plugin), pods, obstacles: plan.obstacles })
+    let Plan { pods, obstacles, notes, subnets, .. } = plan;
+    let pods = pods.into_iter().map(|pod| pod.alias).collect();
+    Ok(Found { stage, network: Some(plugin), pods, obstacles, notes, subnets })
 }
 
 /// `namespace/name`, or its container.
@@ -59,6 +63,8 @@ pub(crate) struct Report {
     pods: Vec<String>,
     /// What stands in the way.
     pub(crate) obstacles: Vec<String>,
+    /// What the takeover keeps, and what the operator still has to do.
+    notes: Vec<String>,
 }
 
 impl std::fmt::Display for Report {
@@ -72,16 +78,21 @@ impl std::fmt::Display for Report {
             self.pods.len()
         )?;
         self.pods.iter().try_for_each(|pod| writeln!(f, "  {pod}"))?;
+        self.notes.iter().try_for_each(|note| writeln!(f, "note: {note}"))?;
         self.obstacles.iter().try_for_each(|why| writeln!(f, "in the way: {why}"))
     }
 }
 
 /// What would happen on this node.
 pub(crate) fn report(config: &Config) -> Result<Report> {
-    let Found { network, pods, obstacles, .. } = find(config)?;
+    // The daemon does this at startup, but this report runs without it.
+    let mut config = config.clone();
+    let no_uplink = uplink::apply(&mut config).err();
+    let Found { network, pods, mut obstacles, notes, .. } = find(&config)?;
+    obstacles.extend(no_uplink.map(|it| format!("{}; {}", it.message, it.hint)));
     let pods = pods.iter().map(|pod| {
         let addresses: Vec<String> = pod.addresses.iter().map(ToString::to_string).collect();
         format!("{} {}", name_of(pod), addresses.join(" "))
     });
-    Ok(Report { pods: pods.collect(), obstacles, network })
+    Ok(Report { pods: pods.collect(), obstacles, notes, network })
 }

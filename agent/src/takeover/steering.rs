@@ -58,6 +58,7 @@ pub(crate) async fn collect_progress(
     if let (Some(name), true) = (name, nodes.is_empty()) {
         return Err(BackendError::NotFound(format!("no agent of a node `{name}` is known here")));
     }
+    super::interfaces::flag_duplicate_subnets(&mut nodes);
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(nodes)
 }
@@ -172,7 +173,7 @@ async fn own_progress(here: &dyn Asked) -> NodeTakeover {
         }
         anyhow::Ok(found)
     });
-    let Found { stage, network, pods, obstacles } = match found.await {
+    let Found { stage, network, pods, obstacles, notes, subnets } = match found.await {
         Ok(Ok(found)) => found,
         Ok(Err(error)) => return silent(name, &format!("{error:#}")),
         Err(error) => return silent(name, &error.to_string()),
@@ -192,6 +193,8 @@ async fn own_progress(here: &dyn Asked) -> NodeTakeover {
         network,
         pods,
         obstacles,
+        notes,
+        subnets,
         variable,
         wish: asked.unwrap_or(config.takeover),
         ready: here.readiness().ready,

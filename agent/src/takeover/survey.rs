@@ -11,6 +11,7 @@ use weft_proto::ledger::list;
 use weft_proto::names::host_ifname;
 
 use super::cache::Attached;
+use super::masquerade::Masquerading;
 use super::networks::Kind;
 
 /// Names in a message; the rest is a number.
@@ -79,6 +80,12 @@ pub(crate) struct Plan {
     pub(crate) parts: Vec<IpNet>,
     /// What stands in the way, with what helps.
     pub(crate) obstacles: Vec<String>,
+    /// What the takeover keeps, and what the operator still has to do.
+    pub(crate) notes: Vec<String>,
+    /// The pod subnets that flannel has assigned to this node.
+    pub(crate) subnets: Vec<IpNet>,
+    /// The old network's masquerading, if weft is to keep it instead of its default.
+    pub(super) masquerading: Option<Masquerading>,
 }
 
 /// Why the subnets of these gateways do not fit into weft's ranges.
@@ -146,13 +153,15 @@ pub(crate) fn plan(bridge: &str, layout: &Layout, cache: &[Attached], ranges: &[
         };
         out.pods.push(Pod { alias, port_mappings: pod.port_mappings.clone() });
     }
+    out.pods.sort_by(|a, b| a.alias.key.cmp(&b.alias.key));
     if !unknown.is_empty() {
         let some: Vec<&str> = unknown.iter().map(String::as_str).take(NAMED).collect();
         let more = unknown.len().saturating_sub(some.len());
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
         out.obstacles.push(format!(
-            "nobody knows whose these devices are: {}{more}; the runtime notes it in \
-             CNI_CACHE_DIR/results, which the agent must be able to read",
+            "nobody knows whose these devices are: {}{more}; the runtime's CNI cache has no \
+             entry for them: set CNI_CACHE_DIR to the directory that holds the runtime's `results`, or \
+             delete their pods",
             some.join(", ")
         ));
     }

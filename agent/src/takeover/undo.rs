@@ -4,7 +4,7 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use ipnet::IpNet;
 use weft_host::machine;
 use weft_proto::api::Reason;
@@ -12,9 +12,8 @@ use weft_proto::ledger::{Op, Outcome};
 
 use super::conditions::{unfinished, untold};
 use super::networks::Kind;
-use super::{AGAIN, Blocked, PATIENCE, RECORD, Record, host_local, off};
+use super::{AGAIN, Blocked, PATIENCE, RECORD, Record, cni_files, host_local};
 use crate::daemon::App;
-use crate::pods::cni;
 use weft_config::Config;
 use weft_dataplane::takeover::{give_back, leave};
 use weft_proto::attachment::Alias;
@@ -52,17 +51,7 @@ async fn prepare(app: &App, record: &Record) -> Result<()> {
     };
     let untold = machine::blocking(hand_back).await??;
     // New pods first: they would be weft's, and stay.
-    if let Some(dir) = &app.config.cni_conf_dir {
-        let path = dir.join(&record.file);
-        if off(&path).exists() {
-            fs::rename(off(&path), &path).with_context(|| format!("{}", path.display()))?;
-        }
-        for own in [cni::FIRST, cni::CONFLIST].map(|name| dir.join(name)) {
-            if own.symlink_metadata().is_ok() {
-                fs::remove_file(&own).with_context(|| format!("{}", own.display()))?;
-            }
-        }
-    }
+    cni_files::restore(&app.config, record)?;
     // Else it would claim back the blocks of living pods.
     app.ipam.leave_pods();
     let ledger = app.consensus.ledger();
@@ -146,11 +135,11 @@ fn remove(config: &Config, record: &Record) -> Result<()> {
             record.plugin
         );
     }
-    if let Some(dir) = &config.cni_conf_dir {
-        for left in [off(&dir.join(&record.file)), dir.join(&record.file), dir.join(cni::FIRST)] {
-            let _ = fs::remove_file(left);
-        }
+    // With EXPECT_NPC=0, kube-router may be the cluster's NetworkPolicy controller on purpose.
+    if config.expect_npc {
+        weft_dataplane::takeover::remove_kube_router_chains()?;
     }
+    cni_files::remove_old(config, record)?;
     host_local::remove(config, record);
     fs::remove_file(config.state_dir.join(RECORD))?;
     Ok(())

@@ -170,6 +170,10 @@ pub struct Config {
     pub cni_bin_dir: Option<PathBuf>,
     /// Whether the pods of another network are taken over.
     pub takeover: Takeover,
+    /// CNI configuration directory that the runtime uses only while the old network is enabled.
+    pub old_cni_conf_dir: Option<PathBuf>,
+    /// CNI plugin directory that the runtime uses only while the old network is enabled.
+    pub old_cni_bin_dir: Option<PathBuf>,
     /// Where runtimes note who has which interface.
     pub cni_cache_dir: PathBuf,
     /// How the API server is found.
@@ -245,7 +249,8 @@ impl Config {
         self.show_discovered("NODE_IP", address.to_string(), "UPLINK");
     }
 
-    fn show_discovered(&mut self, name: &str, value: String, place: &str) {
+    /// Makes `agent config` show a value that the agent found at startup, in `place`.
+    pub fn show_discovered(&mut self, name: &str, value: String, place: &str) {
         if let Some(shown) = self.values.iter_mut().find(|shown| shown.name == name) {
             (shown.value, shown.source) = (value, Source::Discovered(place.to_owned()));
         }
@@ -403,6 +408,8 @@ fn read(r: &mut Reader<'_>) -> Config {
         cni_conf_dir: r.get("CNI_CONF_DIR", None, optional_dir),
         cni_bin_dir: r.get("CNI_BIN_DIR", None, optional_dir),
         takeover: r.word("TAKEOVER", TAKEOVER),
+        old_cni_conf_dir: r.get("OLD_CNI_CONF_DIR", None, optional_dir),
+        old_cni_bin_dir: r.get("OLD_CNI_BIN_DIR", None, optional_dir),
         cni_cache_dir: r.get("CNI_CACHE_DIR", PathBuf::new(), value::directory),
         kubernetes: Kubernetes {
             wanted: r.word("KUBERNETES", AUTO),

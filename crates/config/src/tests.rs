@@ -101,6 +101,8 @@ const WRONG: &[(&str, &[&str])] = &[
     ("CNI_CONF_DIR", &["relative"]),
     ("CNI_BIN_DIR", &["relative"]),
     ("TAKEOVER", &["flannel"]),
+    ("OLD_CNI_CONF_DIR", &["relative"]),
+    ("OLD_CNI_BIN_DIR", &["relative"]),
     ("CNI_CACHE_DIR", &["relative"]),
     ("KUBERNETES", &["maybe"]),
     ("KUBECONFIG", &["relative", "/a/../b"]),

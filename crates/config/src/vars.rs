@@ -219,6 +219,12 @@ pub const VARS: &[Var] = &[
         .words(&["off", "wait", "on", "undo", "finish"])
         .example("wait")
         .help("whether a node that has flannel, Canal or Weave Net changes over with its running pods; wait: when `agent takeover` says so"),
+    Var::new("OLD_CNI_CONF_DIR", "", DIR)
+        .example("/var/lib/rancher/k3s/agent/etc/cni/net.d")
+        .help("for TAKEOVER: the runtime's CNI configuration directory until the old network is disabled, if that is not CNI_CONF_DIR"),
+    Var::new("OLD_CNI_BIN_DIR", "", DIR)
+        .example("/var/lib/rancher/k3s/data/cni")
+        .help("for TAKEOVER: the runtime's CNI plugin directory until the old network is disabled, if that is not CNI_BIN_DIR"),
     Var::new("CNI_CACHE_DIR", "/var/lib/cni", DIR)
         .help("where container runtimes note who has which interface: read for TAKEOVER"),
     Var::new("KUBERNETES", "auto", "auto or off").words(AUTO)

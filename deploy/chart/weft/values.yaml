@@ -31,6 +31,10 @@ updateStrategy: {}                  # {rollingUpdate: {maxUnavailable: 10%}} or 
 cni:
   binDir: ""                        # OpenShift: /var/lib/cni/bin
   confDir: ""                       # OpenShift: /var/run/multus/cni/net.d
+  # For a migration during which the runtime switches directories: docs/moving-in.md, "k3s".
+  k3sFlannel: false                 # true: the next two default to the directories of k3s's flannel
+  oldBinDir: ""
+  oldConfDir: ""
 
 # For the Prometheus operator: where the metrics are, and the alerts of deploy/alerts.yaml.
 podMonitor:

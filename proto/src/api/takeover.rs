@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::Condition;
@@ -49,6 +50,12 @@ pub struct NodeTakeover {
     /// Why they cannot become weft's.
     #[serde(default)]
     pub obstacles: Vec<String>,
+    /// What the takeover keeps of this node's setup, and what the operator still has to do.
+    #[serde(default)]
+    pub notes: Vec<String>,
+    /// The pod subnets that flannel has assigned to this node.
+    #[serde(default)]
+    pub subnets: Vec<IpNet>,
     /// `TAKEOVER` there. With `wait`, commands decide.
     #[serde(default)]
     pub variable: Takeover,

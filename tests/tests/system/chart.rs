@@ -186,6 +186,36 @@ dashboard: { enabled: true }
 }
 
 #[test]
+fn the_k3s_preset_mounts_both_pairs_of_cni_directories() -> Result {
+    let conf_dir = "/var/lib/rancher/k3s/agent/etc/cni/net.d";
+    for (values, bin_dir) in [
+        ("cni: { k3sFlannel: true }", "/var/lib/rancher/k3s/data/cni"),
+        ("{ cleanup: true, cni: { k3sFlannel: true, oldBinDir: /srv/cni } }", "/srv/cni"),
+    ] {
+        let objects = render(values, "kube-system")?;
+        let pod = &of_kind(&objects, "DaemonSet")?["spec"]["template"]["spec"];
+        let has = |list: &Value, pointer: &str, path: &str| {
+            list.as_array()
+                .into_iter()
+                .flatten()
+                .any(|it| it.pointer(pointer) == Some(&json!(path)))
+        };
+        for path in [conf_dir, bin_dir, "/etc/cni/net.d", "/opt/cni/bin"] {
+            ensure!(has(&pod["volumes"], "/hostPath/path", path), "{path}: {pod}");
+            ensure!(
+                has(&pod["containers"][0]["volumeMounts"], "/mountPath", path),
+                "{path}: {pod}"
+            );
+        }
+        let env = env(&objects)?;
+        for (name, path) in [("OLD_CNI_CONF_DIR", conf_dir), ("OLD_CNI_BIN_DIR", bin_dir)] {
+            ensure!(env.contains(&(name.to_owned(), json!(path))), "{name}: {env:?}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn what_it_does_not_know_is_named() -> Result {
     for (values, word) in [
         ("env: { mtu: 1400 }", "mtu"),

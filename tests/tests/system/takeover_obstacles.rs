@@ -9,10 +9,10 @@ use serde_json::json;
 use weft_lab::old_network::CACHE;
 use weft_lab::pods::{Call, Shim};
 use weft_tests::old_network::{self, Old, OldNetwork};
-use weft_tests::{Cluster, Node, PATIENCE};
+use weft_tests::{Cluster, Node, PATIENCE, wait_until};
 
 /// One node with two pods of another network; its agent has not started.
-fn wired(network: OldNetwork) -> Result<(Cluster, Old)> {
+pub(crate) fn wired(network: OldNetwork) -> Result<(Cluster, Old)> {
     let cluster = Cluster::builder().nodes(1).range(network.range()).env("TAKEOVER", "on");
     let mut cluster = cluster.stopped().start()?;
     let old = old_network::wire(&mut cluster, network, 2)?;
@@ -20,14 +20,69 @@ fn wired(network: OldNetwork) -> Result<(Cluster, Old)> {
 }
 
 /// What `agent takeover` says is in the way on a node.
-fn obstacles(node: &Node) -> Result<String> {
+pub(crate) fn obstacles(node: &Node) -> Result<String> {
+    report_lines(node, "in the way")
+}
+
+/// Returns the notes that `agent takeover` prints on a node.
+pub(crate) fn notes(node: &Node) -> Result<String> {
+    report_lines(node, "note")
+}
+
+fn report_lines(node: &Node, prefix: &str) -> Result<String> {
     let mut command = node.spec().command();
     command.arg("takeover");
     let Output { status, stdout, .. } = node.netns().run(|| command.output())??;
     let said = String::from_utf8_lossy(&stdout);
-    let found: Vec<&str> = said.lines().filter(|line| line.starts_with("in the way")).collect();
-    ensure!(status.success() == found.is_empty(), "{status}: {said}");
-    Ok(found.join("\n"))
+    ensure!(status.success() != said.contains("\nin the way"), "{status}: {said}");
+    Ok(said.lines().filter(|line| line.starts_with(prefix)).collect::<Vec<_>>().join("\n"))
+}
+
+/// Sets an environment variable of node 1 for the agent's next start.
+pub(crate) fn set_env(cluster: &mut Cluster, name: &str, value: &str) {
+    cluster.node_mut(1).spec_mut().env.push((name.to_owned(), value.to_owned()));
+}
+
+/// Starts node 1 with `TAKEOVER=on`, and waits until it has installed its CNI configuration.
+pub(crate) fn take_over(cluster: &mut Cluster) -> Result<()> {
+    set_env(cluster, "TAKEOVER", "on");
+    cluster.node_mut(1).start()?;
+    cluster.wait_ready()?;
+    let dir = cluster.node(1).spec().conf_dir();
+    wait_until("weft's configuration is active", PATIENCE, || {
+        Ok(dir.join("00-weft.conflist").exists() && !dir.join("10-flannel.conflist").exists())
+    })
+    .map(drop)
+}
+
+/// Restarts node 1 with `TAKEOVER=undo`, and waits until the agent has given its pods back.
+pub(crate) fn undo(cluster: &mut Cluster) -> Result<()> {
+    set_env(cluster, "TAKEOVER", "undo");
+    cluster.node_mut(1).terminate()?;
+    cluster.node_mut(1).start()?;
+    cluster.node_mut(1).wait_exit(PATIENCE).map(drop)
+}
+
+/// Restarts node 1 with `TAKEOVER=finish`, and waits until the old network is removed.
+pub(crate) fn finish(cluster: &mut Cluster) -> Result<()> {
+    set_env(cluster, "TAKEOVER", "finish");
+    cluster.node_mut(1).terminate()?;
+    cluster.node_mut(1).start()?;
+    let node = cluster.node(1);
+    wait_until("the agent runs without the old network", PATIENCE, || {
+        let log = node.log();
+        Ok(log
+            .split_once("is removed from this node")
+            .is_some_and(|(_, rest)| rest.contains("agent is up")))
+    })?;
+    cluster.wait_ready().map(drop)
+}
+
+/// Runs the command that an obstacle quotes in backticks.
+pub(crate) fn follow_hint(node: &Node, obstacle: &str) -> Result<()> {
+    let command =
+        obstacle.split('`').nth(1).with_context(|| format!("no command in `{obstacle}`"))?;
+    node.exec(&["sh", "-c", command]).map(drop)
 }
 
 #[test]
@@ -84,7 +139,7 @@ fn what_weave_net_encrypts_is_not_sent_in_the_clear() -> Result<()> {
 }
 
 /// Calls the real `host-local` as flannel's plugin does; the address, if it gives one.
-fn host_local(
+pub(crate) fn host_local(
     node: &Node,
     verb: &str,
     container: &str,

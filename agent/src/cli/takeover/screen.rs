@@ -43,7 +43,7 @@ pub(super) fn table(nodes: &[NodeTakeover]) -> String {
         ]
     }));
     let next = next(nodes).map(|next| format!("\n{next}\n")).unwrap_or_default();
-    format!("{}{next}", columns(&rows))
+    format!("{}{}{next}", columns(&rows), super::notes::lines(nodes))
 }
 
 fn state(node: &NodeTakeover) -> String {

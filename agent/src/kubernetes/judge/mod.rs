@@ -163,6 +163,8 @@ pub(crate) fn unmounted(config: &Config, mountinfo: &str) -> Option<Condition> {
         ("RUN_DIR", Some(config.run_dir.as_path())),
         ("CNI_CONF_DIR", config.cni_conf_dir.as_deref()),
         ("CNI_BIN_DIR", config.cni_bin_dir.as_deref()),
+        ("OLD_CNI_CONF_DIR", config.old_cni_conf_dir.as_deref()),
+        ("OLD_CNI_BIN_DIR", config.old_cni_bin_dir.as_deref()),
     ];
     let lost = |path: &Path| match kept(mountinfo, path) {
         Kept::Mounted => None,
@@ -176,7 +178,7 @@ pub(crate) fn unmounted(config: &Config, mountinfo: &str) -> Option<Condition> {
             lost(path).map(|how| (name, format!("{name} {} is {how}", path.display())))
         })
         .collect();
-    let cni = found.iter().any(|(name, _)| name.starts_with("CNI"));
+    let cni = found.iter().any(|(name, _)| name.contains("CNI"));
     let words: Vec<&str> = found.iter().map(|(_, words)| words.as_str()).collect();
     (!found.is_empty()).then(|| {
         Condition::new(

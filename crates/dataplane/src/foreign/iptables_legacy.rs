@@ -65,6 +65,11 @@ type Forward = (usize, usize);
 
 /// The entries of a table, if it is in use.
 pub(crate) fn table(family: Family, name: &str) -> Option<(Forward, Vec<u8>)> {
+    table_at(family, name, HOOK_FORWARD)
+}
+
+/// Like [`table`], but returns the offsets of the built-in chain on `hook`.
+pub(crate) fn table_at(family: Family, name: &str, hook: usize) -> Option<(Forward, Vec<u8>)> {
     // Asking for a table that is not in use would load it.
     let file = match family {
         Family::V4 => "ip_tables_names",
@@ -74,13 +79,13 @@ pub(crate) fn table(family: Family, name: &str) -> Option<(Forward, Vec<u8>)> {
     if !names.lines().any(|known| known == name) {
         return None;
     }
-    read(family, name).unwrap_or_else(|error| {
+    read(family, name, hook).unwrap_or_else(|error| {
         tracing::debug!(%error, "table {name} of {} not read", tool(family));
         None
     })
 }
 
-fn read(family: Family, name: &str) -> std::io::Result<Option<(Forward, Vec<u8>)>> {
+fn read(family: Family, name: &str, hook: usize) -> std::io::Result<Option<(Forward, Vec<u8>)>> {
     // A raw socket, as its own program has it, would need CAP_NET_RAW.
     let (domain, level) = match family {
         Family::V4 => (AddressFamily::Inet, libc::IPPROTO_IP),
@@ -91,7 +96,7 @@ fn read(family: Family, name: &str) -> std::io::Result<Option<(Forward, Vec<u8>)
     info[..name.len()].copy_from_slice(name.as_bytes());
     get(&socket, level, GET_INFO, &mut info)?;
     let at = |at| u32_at(&info, at).map(|value| value as usize);
-    let hook = |from: usize| at(from + 4 * HOOK_FORWARD);
+    let hook = |from: usize| at(from + 4 * hook);
     let (Some(first), Some(policy), Some(size)) = (hook(32 + 4), hook(32 + 4 + 20), at(80)) else {
         return Ok(None);
     };
@@ -121,14 +126,14 @@ fn get(
 
 /// Where an entry (`struct ipt_entry`, `struct ip6t_entry`) says how far its target is. How long
 /// the entry is follows.
-fn target_offset(family: Family) -> usize {
+pub(crate) fn target_offset(family: Family) -> usize {
     match family {
         Family::V4 => 88,
         Family::V6 => 140,
     }
 }
 
-fn entries(all: &[u8], family: Family) -> impl Iterator<Item = &[u8]> {
+pub(crate) fn entries(all: &[u8], family: Family) -> impl Iterator<Item = &[u8]> {
     let mut at = 0;
     std::iter::from_fn(move || {
         let rest = all.get(at..)?;
@@ -139,20 +144,20 @@ fn entries(all: &[u8], family: Family) -> impl Iterator<Item = &[u8]> {
 }
 
 /// The target of an entry.
-fn target(entry: &[u8], family: Family) -> Option<&[u8]> {
+pub(crate) fn target(entry: &[u8], family: Family) -> Option<&[u8]> {
     entry.get(usize::from(u16_at(entry, target_offset(family))?)..)
 }
 
 /// What an entry decides, if it does so without a module: to drop, for example, or to go on at
 /// another entry.
-fn verdict(entry: &[u8], family: Family) -> Option<i32> {
+pub(crate) fn verdict(entry: &[u8], family: Family) -> Option<i32> {
     let target = target(entry, family)?;
     let is_module = target.get(2) != Some(&0);
     u32_at(target, TARGET).map(u32::cast_signed).filter(|_| !is_module)
 }
 
 /// A chain begins with an entry that is there for its name.
-fn is_name(entry: &[u8], family: Family) -> bool {
+pub(crate) fn is_name(entry: &[u8], family: Family) -> bool {
     let name = target(entry, family).and_then(|target| target.get(2..));
     name.is_some_and(|name| name.starts_with(b"ERROR\0"))
 }

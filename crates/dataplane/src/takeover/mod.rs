@@ -17,7 +17,9 @@ mod direct;
 mod frames;
 mod hidden;
 mod inside;
+mod interfaces;
 mod rules;
+mod snat;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -47,6 +49,8 @@ pub use frames::missing_kernel_option;
 use frames::{Devices, answer};
 pub(crate) use frames::{keep, remove};
 pub use inside::macs_behind;
+pub use interfaces::Interfaces;
+pub use snat::EgressNat;
 
 /// The kernel looks at changes of carriers once a second.
 const CARRIER: Duration = Duration::from_millis(1200);
@@ -66,6 +70,12 @@ pub fn adopt(node_name: &str, pods: &[Alias], before: &Predecessor) -> Result<()
 pub fn end_host_ports() -> Result<(), DataplaneError> {
     rules::end_host_ports(&mut netfilter()?);
     Ok(())
+}
+
+/// Removes the chains of kube-router's NetworkPolicy controller, which k3s leaves behind.
+pub fn remove_kube_router_chains() -> Result<(), DataplaneError> {
+    rules::remove_kube_router_chains(&mut netfilter()?)
+        .map_err(|e| failed("remove kube-router's chains", &e))
 }
 
 /// Wires pods as they were before.

@@ -106,6 +106,24 @@ pub(super) fn remove_agents_rules(socket: &mut Requests) -> Result<(), Refused> 
     Ok(())
 }
 
+/// Removes kube-router's NetworkPolicy chains. Those of its service proxy stay.
+pub(super) fn remove_kube_router_chains(socket: &mut Requests) -> Result<(), Refused> {
+    // A chain is listed before the chains that it jumps to.
+    const PREFIXES: [&str; 5] = [
+        "KUBE-ROUTER-INPUT",
+        "KUBE-ROUTER-FORWARD",
+        "KUBE-ROUTER-OUTPUT",
+        "KUBE-POD-FW-",
+        "KUBE-NWPLCY-",
+    ];
+    for chains in PREFIXES {
+        let controller = Agent { chains, remark: b"kube-router netpol", bridge: None };
+        controller.remove_from(socket, IPV4, "filter")?;
+        controller.remove_from(socket, IPV6, "filter")?;
+    }
+    Ok(())
+}
+
 impl Agent {
     fn remove_from(&self, socket: &mut Requests, family: u8, table: &str) -> Result<(), Refused> {
         let all = |w: &mut Writer| header(w, family, 0);

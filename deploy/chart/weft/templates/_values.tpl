@@ -37,6 +37,18 @@ off
 {{- $_ := set .in .to (append $kept .add) -}}
 {{- end -}}
 
+{{/* Mounts the host directory `path`, if set, at the same path in every container, and sets `variable`. */}}
+{{- define "weft.hostDir" -}}
+{{- if .path -}}
+{{- $volume := dict "name" .name "hostPath" (dict "path" .path "type" "DirectoryOrCreate") -}}
+{{- include "weft.put" (dict "in" .pod "to" "volumes" "add" $volume) -}}
+{{- range concat .pod.containers (.pod.initContainers | default list) -}}
+{{- include "weft.put" (dict "in" . "to" "volumeMounts" "add" (dict "name" $.name "mountPath" $.path)) -}}
+{{- include "weft.put" (dict "in" . "to" "env" "add" (dict "name" $.variable "value" $.path)) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
 {{/* Your values in the pod of a DaemonSet. */}}
 {{- define "weft.pod" -}}
 {{- $values := .values -}}
@@ -53,6 +65,11 @@ off
 {{- if and (eq .name "cni-bin") $values.cni.binDir }}{{ $_ := set .hostPath "path" $values.cni.binDir }}{{ end -}}
 {{- if and (eq .name "cni-conf") $values.cni.confDir }}{{ $_ := set .hostPath "path" $values.cni.confDir }}{{ end -}}
 {{- end -}}
+{{- $k3s := $values.cni.k3sFlannel | default false -}}
+{{- $oldBin := $values.cni.oldBinDir | default (ternary "/var/lib/rancher/k3s/data/cni" "" $k3s) -}}
+{{- $oldConf := $values.cni.oldConfDir | default (ternary "/var/lib/rancher/k3s/agent/etc/cni/net.d" "" $k3s) -}}
+{{- include "weft.hostDir" (dict "pod" $pod "name" "old-cni-bin" "variable" "OLD_CNI_BIN_DIR" "path" $oldBin) -}}
+{{- include "weft.hostDir" (dict "pod" $pod "name" "old-cni-conf" "variable" "OLD_CNI_CONF_DIR" "path" $oldConf) -}}
 {{- with $values.existingSecret -}}
 {{- $secret := dict "secretName" . "defaultMode" 256 "items" (list (dict "key" "key" "path" "key")) -}}
 {{- include "weft.put" (dict "in" $pod "to" "volumes" "add" (dict "name" "cluster-key" "secret" $secret)) -}}

@@ -1,0 +1,167 @@
+//! Switches the runtime's CNI configuration files from the old network to weft, and back.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use serde_json::Value;
+use weft_config::Config;
+use weft_host::files;
+
+use super::{Record, chained};
+use crate::pods::cni::{self, CONFLIST, FIRST, InstallError};
+use crate::pods::conflist;
+use crate::pods::multus::{self, DefaultNetwork};
+
+/// Suffix of the old network's disabled file. Runtimes ignore files with this suffix.
+const DISABLED: &str = ".off";
+/// Suffix of the original of a Multus configuration that weft has changed.
+const BACKUP: &str = ".before-weft";
+
+/// Returns the names of the configuration files in `dir`, in the order in which runtimes read them.
+pub(super) fn names(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let files = entries.filter(|entry| !entry.path().is_dir());
+    let mut names: Vec<String> = files.filter_map(|it| it.file_name().into_string().ok()).collect();
+    names.retain(|name| cni::is_configuration(name));
+    names.sort_unstable();
+    names
+}
+
+/// Reads a configuration file. A missing or malformed file gives `Null`.
+pub(crate) fn read(path: &Path) -> Value {
+    serde_json::from_slice(&fs::read(path).unwrap_or_default()).unwrap_or_default()
+}
+
+/// Returns path and content of the file that runtimes use in `dir`, if it is for Multus.
+pub(super) fn multus_file(dir: &Path) -> Option<(PathBuf, Value)> {
+    let path = dir.join(names(dir).first()?);
+    let conf = read(&path);
+    multus::entry(&conf).is_some().then_some((path, conf))
+}
+
+/// Adds the old network's chained plugins to weft's file in every directory. `own` is weft's list.
+///
+/// This happens once per takeover, so that a plugin that the operator removes later stays removed.
+pub(crate) fn carry_over_plugins(
+    config: &Config,
+    record: &Record,
+    own: &str,
+) -> Result<(), InstallError> {
+    let pending = |dir: &&Path| dir.join(FIRST).symlink_metadata().is_err();
+    let candidates = cni::conf_dirs(config).flat_map(|dir| {
+        let path = dir.join(&record.file);
+        [path.clone(), with_suffix(&path, DISABLED)]
+    });
+    let Some(old) = candidates.map(|path| read(&path)).find(Value::is_object) else {
+        return Ok(());
+    };
+    for dir in cni::conf_dirs(config).filter(pending) {
+        let (path, appended) = (dir.join(CONFLIST), conflist::appended(dir).plugins);
+        let current = conflist::merge(own, &fs::read(&path).unwrap_or_default(), &appended).text;
+        let current = serde_json::from_slice(&current).unwrap_or_default();
+        if let Some(list) = chained::carry_over(&old, current) {
+            let merged = conflist::merge(own, list.to_string().as_bytes(), &appended);
+            cni::replace(&path, &merged.text, files::PRIVATE)?;
+        }
+    }
+    Ok(())
+}
+
+/// Makes runtimes and Multus use weft's file, which must be installed, and disables the old one.
+///
+/// The old network's agent may write its file again at any time, so a link to weft's sorts first.
+pub(crate) fn activate_weft(config: &Config, record: &Record) {
+    for dir in cni::conf_dirs(config) {
+        if let Err(error) = activate_in(dir, record) {
+            tracing::warn!("cannot switch {} to weft: {error}", dir.display());
+        }
+    }
+}
+
+fn activate_in(dir: &Path, record: &Record) -> io::Result<()> {
+    ignore(ErrorKind::AlreadyExists, symlink(CONFLIST, dir.join(FIRST)))?;
+    if let Some((path, conf)) = multus_file(dir)
+        && delegates_to(&conf, &record.file, &record.plugin)
+    {
+        files::replace(&with_suffix(&path, BACKUP), &fs::read(&path)?, files::PRIVATE)?;
+        point_multus_at_weft(dir, &path, &conf)?;
+    }
+    let path = dir.join(&record.file);
+    let disabled = with_suffix(&path, DISABLED);
+    let renamed = fs::rename(&path, &disabled);
+    if renamed.is_ok() {
+        tracing::info!("{} is now {}", path.display(), disabled.display());
+    }
+    ignore(ErrorKind::NotFound, renamed)
+}
+
+/// Returns true if the default network of Multus is this file, or a copy that calls this plugin.
+pub(super) fn delegates_to(multus: &Value, file: &str, plugin: &str) -> bool {
+    match multus::default_network(multus) {
+        Some(DefaultNetwork::File(name)) => name == file,
+        Some(DefaultNetwork::Embedded(copy)) => cni::calls(copy, plugin),
+        _ => false,
+    }
+}
+
+fn point_multus_at_weft(dir: &Path, path: &Path, conf: &Value) -> io::Result<()> {
+    if let Some(changed) = multus::delegate_to_weft(conf, &read(&dir.join(CONFLIST))) {
+        files::replace(path, format!("{changed:#}\n").as_bytes(), files::PRIVATE)?;
+        tracing::info!("Multus now delegates to weft: changed {}", path.display());
+    }
+    Ok(())
+}
+
+/// Makes runtimes and Multus use the old network again, and removes weft's files.
+pub(super) fn restore(config: &Config, record: &Record) -> Result<()> {
+    for dir in cni::conf_dirs(config) {
+        let restore = || {
+            let path = dir.join(&record.file);
+            ignore(ErrorKind::NotFound, fs::rename(with_suffix(&path, DISABLED), &path))?;
+            if let Some((path, _)) = multus_file(dir) {
+                ignore(ErrorKind::NotFound, fs::rename(with_suffix(&path, BACKUP), &path))?;
+            }
+            remove_all([dir.join(FIRST), dir.join(CONFLIST)])
+        };
+        restore().with_context(|| format!("cannot restore the files in {}", dir.display()))?;
+    }
+    Ok(())
+}
+
+/// Removes the old network's file, and the files that only the takeover needed.
+pub(super) fn remove_old(config: &Config, record: &Record) -> Result<()> {
+    for dir in cni::conf_dirs(config) {
+        let remove = || {
+            if let Some((path, conf)) = multus_file(dir) {
+                // A Multus that restarted during the takeover has chosen the link.
+                if multus::default_network(&conf) == Some(DefaultNetwork::File(FIRST))
+                    || delegates_to(&conf, &record.file, &record.plugin)
+                {
+                    point_multus_at_weft(dir, &path, &conf)?;
+                }
+                remove_all([with_suffix(&path, BACKUP)])?;
+            }
+            let path = dir.join(&record.file);
+            remove_all([with_suffix(&path, DISABLED), path, dir.join(FIRST)])
+        };
+        remove().with_context(|| format!("cannot remove the old files in {}", dir.display()))?;
+    }
+    Ok(())
+}
+
+fn remove_all(paths: impl IntoIterator<Item = PathBuf>) -> io::Result<()> {
+    paths.into_iter().try_for_each(|path| ignore(ErrorKind::NotFound, fs::remove_file(path)))
+}
+
+fn ignore(harmless: ErrorKind, result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if error.kind() == harmless { Ok(()) } else { Err(error) })
+}
+
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
+}

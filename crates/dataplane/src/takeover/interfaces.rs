@@ -1,0 +1,79 @@
+//! Reads which interfaces the old network uses on this node, and which one weft would use.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use nix::libc::RTM_GETLINK;
+use weft_netlink::codec::{Writer, attr, text, u32_at};
+use weft_netlink::devconf::link_header;
+
+use super::{IFLA_IFNAME, Predecessor, links};
+use crate::cleanup::{aside, failed, open};
+use crate::model::{HostRoute, Observed};
+use crate::{DataplaneError, facts, observe};
+
+const IFLA_LINKINFO: u16 = 18;
+const IFLA_INFO_KIND: u16 = 1;
+const IFLA_INFO_DATA: u16 = 2;
+const IFLA_VXLAN_LINK: u16 = 3;
+
+/// The addresses and routes of a node, divided between the old network and the host.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Interfaces {
+    /// Addresses of the old network's bridge.
+    pub bridge_addresses: Vec<IpNet>,
+    /// Addresses of the old network's tunnels, by interface.
+    pub tunnel_addresses: Vec<(String, IpNet)>,
+    /// Interfaces to which the old network's VXLAN tunnels are bound.
+    pub tunnel_uplinks: Vec<String>,
+    /// Addresses of all other interfaces.
+    pub host_addresses: Vec<(String, IpNet)>,
+    /// Routes through those other interfaces.
+    pub host_routes: Vec<HostRoute>,
+    /// The interface and address that weft would use between nodes.
+    pub weft_uplink: Option<(String, IpNet)>,
+}
+
+impl Predecessor {
+    /// Reads the node's interfaces. `underlay` holds the addresses that weft is configured to use.
+    pub fn interfaces(&self, underlay: &[IpAddr]) -> Result<Interfaces, DataplaneError> {
+        aside(|| {
+            let mut kernel = open()?;
+            let links = links(&mut kernel)?;
+            let mut host = observe::host(&mut kernel).map_err(|e| failed("read routes", &e))?;
+            let mut found = Interfaces::default();
+            let all = |w: &mut Writer| link_header(w, 0, 0, 0);
+            let dumped = kernel.raw.dump(RTM_GETLINK, all, |_, payload| {
+                let index = self.tunnel_parent(payload.get(16..).unwrap_or_default());
+                let parent = links.iter().find(|(_, link)| Some(link.index) == index);
+                found.tunnel_uplinks.extend(parent.map(|(name, _)| name.clone()));
+            });
+            dumped.map_err(|e| failed("read links", &e))?;
+            for (name, address, _) in host.addrs.iter().filter(|(_, _, global)| *global) {
+                if self.bridge() == Some(name.as_str()) {
+                    found.bridge_addresses.push(*address);
+                } else if name.starts_with(&self.tunnels) {
+                    found.tunnel_addresses.push((name.clone(), *address));
+                } else if name != facts::SERVICES {
+                    found.host_addresses.push((name.clone(), *address));
+                }
+            }
+            let is_uplink = |name: &str| found.host_addresses.iter().any(|(own, _)| own == name);
+            host.addrs.retain(|(name, ..)| is_uplink(name));
+            host.routes.retain(|route| is_uplink(&route.dev));
+            found.host_routes.clone_from(&host.routes);
+            let observed = Observed { links, host, ..Observed::default() };
+            let candidates = [underlay, &[]].into_iter();
+            found.weft_uplink = candidates.flat_map(|own| facts::underlay(&observed, own)).next();
+            Ok(found)
+        })?
+    }
+
+    /// Returns the index of the interface below a link, if the link is a tunnel of this network.
+    fn tunnel_parent(&self, link: &[u8]) -> Option<u32> {
+        let info = attr(link, IFLA_LINKINFO)?;
+        let is_tunnel = text(attr(link, IFLA_IFNAME)?).starts_with(&self.tunnels)
+            && text(attr(info, IFLA_INFO_KIND)?) == "vxlan";
+        u32_at(attr(attr(info, IFLA_INFO_DATA)?, IFLA_VXLAN_LINK)?, 0).filter(|_| is_tunnel)
+    }
+}
