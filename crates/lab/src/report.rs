@@ -191,6 +191,7 @@ pub(crate) fn hints(
     lab: &Topology,
     agent: &str,
     pids: &[i32],
+    run_dirs: &[std::path::PathBuf],
     addresses: &[std::net::IpAddr],
     restart: Option<&Path>,
 ) -> String {
@@ -202,6 +203,16 @@ pub(crate) fn hints(
     let other = lab.nodes.get(1).unwrap_or(first);
     let inside = |node: &NodePlan| format!("ip netns exec {}", node.netns);
     let mut rows = vec![("status of a node", format!("{} {agent} status", inside(other)))];
+    rows.push(("status of all nodes", format!("{} {agent} status --all", inside(other))));
+    // These commands need the agent's token, which is in its run directory.
+    if let Some(run_dir) = run_dirs.get(1).or(run_dirs.first()) {
+        let line = |command: &str| {
+            format!("{} {agent} {command} --run-dir {}", inside(other), run_dir.display())
+        };
+        rows.push(("test all paths", line("test")));
+        rows.push(("list flows", line("flows --all")));
+        rows.push(("web UI (browser in that namespace)", line("ui")));
+    }
     let pods: Vec<_> = lab.pods().map(|(_, pod)| pod).collect();
     if let (Some(from), Some(address)) = (pods.first(), addresses.last()) {
         rows.push(("ping from pod to pod", format!("ip netns exec {} ping {address}", from.netns)));
@@ -287,11 +298,17 @@ mod tests {
     #[test]
     fn hints_name_what_exists() {
         let lab = Topology::new("x", "172.31.117.0/24".parse().unwrap(), 3, 1).unwrap();
-        let hints =
-            |restart| hints(&lab, "/a/agent", &[7, 8, 9], &["10.32.0.9".parse().unwrap()], restart);
+        let run_dirs = ["/run/n1".into(), "/run/n2".into()];
+        let hints = |restart| {
+            hints(&lab, "/a/agent", &[7, 8, 9], &run_dirs, &["10.32.0.9".parse().unwrap()], restart)
+        };
         let kept = hints(Some(Path::new("/run/x/start")));
         for part in ["exec weftlab-x-n2 /a/agent status", "ping 10.32.0.9", "--name x"] {
             assert!(kept.contains(part), "{part} in {kept}");
+        }
+        for command in ["test", "flows --all", "ui"] {
+            let line = format!("exec weftlab-x-n2 /a/agent {command} --run-dir /run/n2\n");
+            assert!(kept.contains(&line), "{line} in {kept}");
         }
         // The agent that is killed belongs to a node of the ping, and no later line needs it.
         let (before, after) = kept.split_once("kill -9 9    # n3\n").unwrap();

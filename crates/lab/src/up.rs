@@ -333,7 +333,8 @@ impl Lab {
         let pids: Vec<_> = self.agents.iter().map(Agent::pid).collect();
         let addresses: Vec<_> = self.pods.iter().map(|pod| pod.address).collect();
         let agent = self.agent.display().to_string();
-        out!("{}", report::hints(&self.plan, &agent, &pids, &addresses, restart));
+        let run_dirs: Vec<_> = self.agents.iter().map(|agent| agent.spec.run_dir()).collect();
+        out!("{}", report::hints(&self.plan, &agent, &pids, &run_dirs, &addresses, restart));
     }
 
     /// Like a DaemonSet: starts again what dies, until interrupted.
