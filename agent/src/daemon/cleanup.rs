@@ -100,7 +100,8 @@ pub fn cleanup(config: &Config) -> Result<Cleaned> {
         // Where the agent never was in Kubernetes, there are none.
         Err(_) if !known => {}
         Err(why) => cleaned.left.push(format!(
-            "annotations of Node {name} ({why}): kubectl annotate node {name} {}",
+            "annotations and condition of Node {name} ({why}): kubectl annotate node {name} {}; \
+             kubectl patch node {name} --subresource=status -p '{DELETE_CONDITION}'",
             NOTES.map(|note| format!("{note}-")).join(" "),
             name = config.node_name,
         )),
@@ -187,7 +188,11 @@ fn parameters(former: Option<&Former>, others: &[String]) -> (Vec<String>, Vec<S
     (back, left)
 }
 
-/// Takes our annotations off the Node; what was removed, or why that cannot be said.
+/// The strategic merge patch that deletes the Node condition that weft writes.
+const DELETE_CONDITION: &str =
+    r#"{"status":{"conditions":[{"type":"NetworkUnavailable","$patch":"delete"}]}}"#;
+
+/// Takes our annotations and condition off the Node; what was removed, or why that cannot be said.
 fn remove_notes(config: &Config) -> Result<Option<String>, String> {
     let text = |e: &dyn std::fmt::Display| e.to_string();
     let runtime =
@@ -197,19 +202,22 @@ fn remove_notes(config: &Config) -> Result<Option<String>, String> {
             .map_err(|e| text(&e))?
             .ok_or("there is no way to the API server here")?;
         let Some(node) = kube.own_node().await.map_err(|e| text(&e))? else { return Ok(None) };
-        let status = node.unmarked().unwrap_or_else(|| json!({}));
+        let status = node.unmarked();
         let have = node.metadata.annotations.unwrap_or_default();
         let ours: Vec<_> = NOTES.iter().filter(|note| have.contains_key(**note)).collect();
-        if ours.is_empty() {
+        if ours.is_empty() && status.is_none() {
             return Ok(None);
         }
         let mut gone = json!({});
         for note in &ours {
             gone[**note] = serde_json::Value::Null;
         }
+        let condition =
+            if status.is_some() { ", and its condition NetworkUnavailable" } else { "" };
+        let status = status.unwrap_or_else(|| json!({}));
         let patch = json!({ "metadata": { "annotations": gone }, "status": status });
         kube.patch_own_node(&patch).await.map_err(|e| text(&e))?;
-        Ok(Some(format!("{} annotations of Node {}", ours.len(), config.node_name)))
+        Ok(Some(format!("{} annotations of Node {}{condition}", ours.len(), config.node_name)))
     };
     runtime.block_on(async {
         let late = || format!("no answer in {} s", ASK.as_secs());

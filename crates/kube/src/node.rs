@@ -204,11 +204,9 @@ impl Node {
         }
     }
 
-    /// The status of a patch that takes back what keeps new pods away, if it is of ours.
+    /// The status of a patch that deletes the condition, if weft has written it.
     pub fn unmarked(&self) -> Option<Value> {
-        let ours = [UNREADY, DOWN];
-        self.network()
-            .filter(|there| there.status == "True" && ours.contains(&there.reason.as_str()))?;
+        self.network().filter(|there| [UP, UNREADY, DOWN].contains(&there.reason.as_str()))?;
         Some(json!({ "conditions": [{ "$patch": "delete", "type": NETWORK }] }))
     }
 
@@ -357,6 +355,12 @@ mod tests {
             assert_eq!(there.unmarked().is_some(), reason != "NoRouteCreated");
             assert_eq!(there.denies_network().is_some(), reason == "NoRouteCreated");
         }
+    }
+
+    #[test]
+    fn cleanup_deletes_only_the_condition_that_weft_has_written() {
+        assert!(said("False", UP, "m").unmarked().is_some());
+        assert!(said("False", "CalicoIsUp", "m").unmarked().is_none());
     }
 
     #[test]

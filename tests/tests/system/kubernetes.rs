@@ -109,8 +109,12 @@ fn a_cleanup_takes_the_annotations_off_the_node_or_says_how() -> Result {
             Ok(notes(&cluster, node)?.len() == 3)
         })?;
     }
+    wait_network(cluster.api()?, "n1")?;
     let text = clean(cluster.node_mut(1))?;
     ensure!(text.contains("removed 3 annotations of Node n1"), "{text}");
+    let object = cluster.api()?.get("nodes", "", "n1")?.context("no Node")?;
+    ensure!(objects::condition(&object, "NetworkUnavailable").is_none(), "{object}");
+    ensure!(objects::condition(&object, "Ready").is_some(), "{object}");
     ensure!(notes(&cluster, "n1")?.is_empty() && notes(&cluster, "n2")?.len() == 3);
     // Where it may not, it says what is left.
     let denied = cluster.api()?.deny(Verb::Patch, "nodes/status");
@@ -118,6 +122,7 @@ fn a_cleanup_takes_the_annotations_off_the_node_or_says_how() -> Result {
     let command = "kubectl annotate node n2 weft.io/cluster- weft.io/join- weft.io/node-id- \
                    weft.io/underlay-";
     ensure!(text.contains("left: ") && text.contains(command), "{text}");
+    ensure!(text.contains("kubectl patch node n2 --subresource=status"), "{text}");
     cluster.api()?.lift(denied);
     ensure!(notes(&cluster, "n2")?.len() == 3);
     Ok(())
