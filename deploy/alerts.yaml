@@ -38,7 +38,8 @@ groups:
             New pods there wait while it is away. Do: kubectl -n kube-system describe pod POD, and
             kubectl -n kube-system logs --previous POD
       - alert: WeftBroken
-        expr: weft_health == 2
+        # WeftPodsCutOff already pages for a node that is cut off or has no addresses.
+        expr: weft_health == 2 unless on (instance) ALERTS{alertname="WeftPodsCutOff"}
         for: 3m
         labels:
           severity: critical

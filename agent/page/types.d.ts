@@ -16,6 +16,7 @@ export interface NetworkNode {
   name: string;
   health?: Health;
   silent?: boolean;
+  kernel_answers?: boolean;
   blocks: string[];
   addresses: number;
   leases: number;

@@ -422,6 +422,10 @@ pub struct MemberStatus {
     /// Name of the node through which packets to its pods go, if the direct tunnel fails.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub via: Option<String>,
+    /// Whether its kernel answers through the tunnel while its agent is silent. True means that its
+    /// pods are still connected. Absent while its agent answers, and until the first check.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kernel_answers: Option<bool>,
 }
 
 impl MemberStatus {

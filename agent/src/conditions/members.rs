@@ -36,14 +36,38 @@ impl Silent<'_> {
         let names = names(&self.missed);
         let first = names.first()?;
         let blocks = count(self.missed.iter().map(|member| member.blocks).sum::<usize>(), "block");
-        let message = if names.len() == 1 {
+        let mut message = if names.len() == 1 {
             format!("node {first} does not answer; it owns {blocks}")
         } else {
             let listed = first_of(names.iter(), NAMED);
             format!("nodes {listed} do not answer; they own {blocks}")
         };
+        let running = self.names_where(|kernel| kernel == Some(true));
+        if !running.is_empty() {
+            message.push_str(&format!(
+                ". Only the agent is silent on {}: the kernel answers, so pods there keep their network",
+                first_of(running.iter(), NAMED)
+            ));
+        }
+        // A node that reaches no other node cannot tell which side is cut off.
+        let unreachable = self.names_where(|kernel| kernel == Some(false));
+        if !unreachable.is_empty() {
+            let cause = if here.alone && running.is_empty() {
+                "The machine is off or cut off, or this node is"
+            } else {
+                "The machine is off or cut off"
+            };
+            let listed = first_of(unreachable.iter(), NAMED);
+            message.push_str(&format!(". No answer from the kernel of {listed} either. {cause}"));
+        }
         let hint = self.hint(&names, first, here);
         Some(Condition::new(Health::Degraded, Reason::PeerDead, message, hint).about(names))
+    }
+
+    /// Returns the names of the missed members whose kernel check matches.
+    fn names_where(&self, matches: impl Fn(Option<bool>) -> bool) -> Vec<String> {
+        let matching = self.missed.iter().filter(|member| matches(member.kernel_answers));
+        names(&matching.copied().collect::<Vec<_>>())
     }
 
     fn hint(&self, names: &[String], first: &str, here: &Here<'_>) -> String {
@@ -53,16 +77,17 @@ impl Silent<'_> {
             return "their settings keep them out: see `PeerRefused`".to_owned();
         }
         let one = names.len() == 1;
-        let removal = match (self.decides, one) {
-            (false, _) => "nodes can be removed again once there is a quorum".to_owned(),
-            (true, true) => {
-                format!("if it is gone for good: {}", removal(first, here.kubernetes))
+        let removable = self.names_where(|kernel| kernel != Some(true));
+        let removal = match &removable[..] {
+            [] => "do not remove a node whose pods still run".to_owned(),
+            _ if !self.decides => "nodes can be removed again once there is a quorum".to_owned(),
+            [name] => {
+                let subject = if one { "it" } else { name.as_str() };
+                format!("if {subject} is gone for good: {}", removal(name, here.kubernetes))
             }
-            (true, false) => {
-                format!("for each that is gone for good: {}", removal("NAME", here.kubernetes))
-            }
+            _ => format!("for each that is gone for good: {}", removal("NAME", here.kubernetes)),
         };
-        match (here.alone, one) {
+        match (here.alone && removable.len() == names.len(), one) {
             // With two nodes it may well be this one that is cut off.
             (true, true) => format!(
                 "no other node answers: check this node's own network first; then check that the \

@@ -9,6 +9,7 @@ pub(crate) mod history;
 mod members;
 pub(crate) mod readiness;
 mod refusals;
+mod severity;
 mod supply;
 
 use std::cmp::Reverse;
@@ -23,6 +24,7 @@ use weft_mesh::Refusal;
 pub(crate) use cluster::open_mesh;
 pub(crate) use members::{Silent, silent};
 pub(crate) use refusals::{HEARD, refused};
+pub(crate) use severity::escalate_cut_off;
 
 /// Nodes named in a condition; the rest is a number.
 pub(crate) const NAMED: usize = 5;
@@ -81,6 +83,8 @@ pub(crate) fn judge(
     // What keeps a node outside is as bad as that.
     let weight = |c: &Condition| match c.health {
         Health::Degraded if outside && c.reason.has(Property::KeepsOut) => Health::Broken,
+        // Its causes are only DEGRADED, and must still come first.
+        _ if c.reason == Reason::AddressWanted => Health::Degraded,
         health => health,
     };
     let place = |c: &Condition| (Reverse(weight(c)), c.reason.rank());

@@ -30,7 +30,7 @@ pub(crate) fn addresses(
 ) -> Option<Condition> {
     if let Some(why) = &stats.exhausted {
         return Some(Condition::new(
-            Health::Degraded,
+            Health::Broken,
             Reason::Exhausted,
             why.clone(),
             "delete pods, or add a range: `agent grow RANGE` (it cannot be taken back; if kube-proxy \
@@ -40,7 +40,7 @@ pub(crate) fn addresses(
     // Without a reason the next block is on its way.
     if let Some(why) = stats.blocked.as_ref().filter(|_| !stats.waiting.is_empty()) {
         return Some(Condition::new(
-            Health::Degraded,
+            Health::Broken,
             Reason::AddressWanted,
             format!("requests that wait for an address: {}: {why}", stats.waiting.len()),
             "see the conditions about quorum and peers, also on the voters",

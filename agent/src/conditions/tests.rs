@@ -263,7 +263,8 @@ fn causes_come_before_what_comes_of_them() {
 fn what_keeps_a_node_outside_comes_before_that_it_is_outside() {
     let found = |health, reason: Reason| Condition::new(health, reason, String::new(), "");
     let own = found(Health::Broken, Reason::NoOwnAddress);
-    let all = [own, found(DEGRADED, Reason::RouteOverlap), found(DEGRADED, Reason::Exhausted)];
+    let all =
+        [own, found(DEGRADED, Reason::RouteOverlap), found(Health::Broken, Reason::Exhausted)];
     let all = with_stats(all.to_vec(), &LeaseStats::default());
     let order: Vec<Reason> = all.into_iter().map(|c| c.reason).collect();
     assert_eq!(order, [Reason::Exhausted, Reason::NoOwnAddress, Reason::RouteOverlap]);
@@ -318,6 +319,25 @@ fn many_dead_peers_are_one_condition() {
     let refused = dead(1, false, true, &["n1"]).unwrap();
     assert!(refused.hint.contains("`PeerRefused`") && !refused.hint.contains("rmpeer"));
     assert!(dead(2, false, true, &["n1"]).unwrap().hint.contains("rmpeer"));
+}
+
+#[test]
+fn removal_is_not_suggested_for_a_node_whose_kernel_answers() {
+    let member = |n, kernel_answers| MemberStatus { kernel_answers, ..told(n, "dead") };
+    let members = [member(1, Some(true)), member(2, Some(false))];
+    let dead = |missed: &[MemberStatus], kubernetes| {
+        let missed = missed.iter().collect();
+        let silent = Silent { missed, just_now: Vec::new(), refused: Vec::new(), decides: true };
+        silent.dead(&Here { kubernetes, ..here() }).unwrap()
+    };
+    for kubernetes in [false, true] {
+        let agent = dead(&members[..1], kubernetes);
+        assert!(agent.message.contains("Only the agent is silent on n1"), "{agent:?}");
+        assert!(!agent.hint.contains('`'), "{agent:?}");
+        let both = dead(&members, kubernetes);
+        assert!(both.message.contains("kernel of n2 either. The machine is off"), "{both:?}");
+        assert!(both.hint.ends_with(&removal("n2", kubernetes)), "{both:?}");
+    }
 }
 
 #[test]
@@ -385,18 +405,18 @@ fn unmet_requests_are_reported() {
     let used_up =
         LeaseStats { exhausted: Some("no address is left".into()), ..LeaseStats::default() };
     let all = with_stats(vec![], &used_up);
-    assert_eq!(reasons(&all), [(DEGRADED, Reason::Exhausted)]);
+    assert_eq!(reasons(&all), [(Health::Broken, Reason::Exhausted)]);
     assert!(all[0].hint.contains("`agent grow RANGE`"), "{}", all[0].hint);
     // A pod needs an address of each family.
     let one_family = LeaseStats { free6: 1 << 20, ..used_up };
-    assert_eq!(reasons(&with_stats(vec![], &one_family)), [(DEGRADED, Reason::Exhausted)]);
+    assert_eq!(reasons(&with_stats(vec![], &one_family)), [(Health::Broken, Reason::Exhausted)]);
     let waits = LeaseStats {
         waiting: vec!["a/eth0".into()],
         blocked: Some("no quorum".into()),
         ..LeaseStats::default()
     };
     let all = with_stats(vec![], &waits);
-    assert_eq!(reasons(&all), [(DEGRADED, Reason::AddressWanted)]);
+    assert_eq!(reasons(&all), [(Health::Broken, Reason::AddressWanted)]);
     assert!(all[0].message.contains("no quorum"));
     assert_eq!(with_stats(vec![], &LeaseStats { blocked: None, ..waits }), []);
 }

@@ -87,6 +87,8 @@ pub(crate) struct Overlay {
     pub(crate) routes: Mutex<Routes>,
     /// Probes through the overlay.
     pub(crate) probing: Mutex<crate::nodes::probing::Probing>,
+    /// Whether the kernels of silent members still answer.
+    pub(crate) kernel_checks: Mutex<crate::nodes::kernel_check::KernelChecks>,
     /// The search for a way round tunnels that fail.
     pub(crate) detouring: Arc<Detouring>,
     /// Where nodes were when they were last heard of.
@@ -145,6 +147,7 @@ impl Overlay {
             detouring: Detouring::new(&detours, config.vxlan_port),
             routes: Mutex::new(Routes { detours, ..Routes::default() }),
             probing: Mutex::default(),
+            kernel_checks: Mutex::default(),
             book: Mutex::default(),
         }
     }

@@ -30,8 +30,8 @@ pub(crate) enum FormError {
     #[error(
         "{} says that weft {writer} wrote the files here, in form {form}; this is weft {}, which \
          reads forms up to {FORM}. Nothing was changed: start weft {writer} or newer on this \
-         node. A downgrade over this change is possible only as a new node: let another node \
-         run `agent rmpeer`, then move the directory away",
+         node. A downgrade over this change is possible only as a new node: end its pods, let \
+         another node run `agent rmpeer` with --force, then move the directory away",
         .path.display(), env!("CARGO_PKG_VERSION")
     )]
     Newer { path: PathBuf, form: u32, writer: String },

@@ -27,8 +27,8 @@ pub(crate) enum OwnerError {
         "{} is the state of node `{owner}`, and this node is `{name}`. Nothing was changed: two \
          nodes with one state would give out the same addresses. Was it copied, with a machine \
          image perhaps? Then move it away, and this node joins as a new one. Was the node \
-         renamed? Then either set NODE_NAME={owner}, or let another node run `agent rmpeer \
-         {owner}`, and move it away",
+         renamed? Then either set NODE_NAME={owner}, or end its pods, let another node run \
+         `agent rmpeer {owner} --force`, and move it away",
         .dir.display()
     )]
     Other { dir: PathBuf, owner: String, name: String },

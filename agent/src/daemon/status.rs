@@ -11,7 +11,9 @@ use weft_proto::api::{
 use weft_proto::wire::v1::Failure;
 
 use super::{App, MEETING};
-use crate::conditions::{HEARD, Here, Silent, judge, open_mesh, refused, removal, silent};
+use crate::conditions::{
+    HEARD, Here, Silent, escalate_cut_off, judge, open_mesh, refused, removal, silent,
+};
 use crate::nodes::peer_diagnostics;
 use crate::pods::addresses::ipam_status;
 use weft_cluster::leases::LeaseStats;
@@ -34,6 +36,7 @@ impl App {
             }
         }
         let overlay = self.overlay_status(&mut mesh.members);
+        self.add_kernel_checks(&mut mesh.members);
         let encryption = self.encryption_status(&mut mesh.members);
         let consensus = self.consensus.status();
         let stats = self.ipam.stats();
@@ -141,6 +144,7 @@ impl App {
         };
         let decides = consensus.quorum && consensus.waiting.is_none();
         all.extend(self.silence(mesh, &ledger, &here, &refusals, decides));
+        escalate_cut_off(&mut all, &mesh.members, self.reaches_no_live_peer(&view));
         let mut all = judge(all, &here, &refusals, consensus, stats, ipam);
         let undecided = *lock(&self.health.undecided);
         if undecided.is_none_or(|since| since.elapsed() < MEETING) {

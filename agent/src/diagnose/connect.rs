@@ -76,7 +76,7 @@ pub(super) fn source(own: &[IpAddr], to: IpAddr) -> Option<IpAddr> {
 }
 
 /// Tries to connect.
-pub(super) async fn tcp(own: &[IpAddr], to: SocketAddr, patience: Duration) -> Outcome {
+pub(crate) async fn tcp(own: &[IpAddr], to: SocketAddr, patience: Duration) -> Outcome {
     match tokio::time::timeout(patience, attempt(source(own, to.ip()), to)).await {
         Ok(Ok(outcome)) => outcome,
         Ok(Err(error)) => Outcome::Failed(error.to_string()),

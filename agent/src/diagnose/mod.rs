@@ -7,7 +7,7 @@
 //! an agent keeps nothing of a command but what is under way on its own node, and that ends by itself.
 
 pub(crate) mod capture;
-mod connect;
+pub(crate) mod connect;
 #[doc(hidden)]
 pub mod inspect;
 mod kernel;

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use weft_proto::api::{ClusterStatus, Condition, Health, NodeSummary, Reason};
+use weft_proto::api::{ClusterStatus, Condition, Health, NodeSummary, Reason, Status};
 use weft_proto::frame::{Frame, Message};
 use weft_proto::id::NodeId;
 use weft_proto::wire::v1::{Failure, Summary, SummaryAsk};
@@ -22,7 +22,7 @@ const FRESH: Duration = Duration::from_secs(1);
 
 /// Asks every node how it is. Members that are known to be silent are not waited for.
 pub(crate) async fn cluster_status(here: &dyn Asked) -> ClusterStatus {
-    let mut nodes = vec![NodeSummary::from(here.status())];
+    let mut nodes = Vec::new();
     if let Some(mesh) = here.mesh() {
         let kubernetes = here.kube().is_some();
         let heard = ask(mesh, others(here), &SummaryAsk, PATIENCE).await;
@@ -31,7 +31,44 @@ pub(crate) async fn cluster_status(here: &dyn Asked) -> ClusterStatus {
             None => silent(heard.name, "it does not answer", kubernetes),
         }));
     }
+    let own = here.status();
+    apply_kernel_checks(&mut nodes, &own);
+    nodes.push(own.into());
     ClusterStatus::new(nodes)
+}
+
+/// Says of each silent node whether only its agent is down, according to this node's `status`.
+pub(crate) fn apply_kernel_checks(nodes: &mut [NodeSummary], status: &Status) {
+    let peers = &status.mesh.members;
+    // In a minority, or without a working tunnel, this node may be the one that is cut off.
+    let is_connected =
+        status.consensus.quorum && peers.iter().any(|peer| peer.overlay_ok == Some(true));
+    for node in nodes.iter_mut().filter(|node| !node.answers) {
+        let mut named = peers.iter().filter(|peer| peer.name == node.name);
+        let Some(kernel_answers) = named.find_map(|peer| peer.kernel_answers) else { continue };
+        let (health, message, hint) = if kernel_answers {
+            (
+                Health::Degraded,
+                "only its agent is silent: its kernel answers, so its pods keep their network",
+                "check that its agent runs, and that the mesh port is open to it".to_owned(),
+            )
+        } else if is_connected {
+            let removal = removal(&node.name, status.kubernetes.is_some());
+            (
+                Health::Broken,
+                "the machine is off or cut off: neither its agent nor its kernel answers",
+                format!("check its power and its uplink. If it is gone for good: {removal}"),
+            )
+        } else {
+            (
+                Health::Degraded,
+                "neither its agent nor its kernel answers, but the asking node may be cut off itself",
+                "run `agent status --all` on another node".to_owned(),
+            )
+        };
+        (node.health, node.kernel_answers) = (health, Some(kernel_answers));
+        node.conditions = vec![Condition::new(health, Reason::AgentSilent, message, hint)];
+    }
 }
 
 /// What a node has answered, or why there is no answer.
@@ -123,6 +160,24 @@ mod tests {
 
     fn refused(code: u16) -> Result<Frame, CallError> {
         Err(CallError::Refused(Failure { code, message: "no".into() }))
+    }
+
+    #[test]
+    fn a_machine_is_called_broken_only_by_a_node_that_is_connected_itself() {
+        let judge = |kernel_answers, quorum| {
+            let mut status = crate::status::sample::status();
+            status.consensus.quorum = quorum;
+            let dead = status.mesh.members.iter_mut().find(|peer| peer.is_dead()).unwrap();
+            dead.kernel_answers = kernel_answers;
+            let mut nodes = [silent(dead.name.clone(), "it does not answer", false)];
+            apply_kernel_checks(&mut nodes, &status);
+            assert_eq!(nodes[0].kernel_answers, kernel_answers);
+            (nodes[0].health, nodes[0].conditions[0].hint.contains("gone for good"))
+        };
+        assert_eq!(judge(None, true), (Health::Degraded, true));
+        assert_eq!(judge(Some(true), true), (Health::Degraded, false));
+        assert_eq!(judge(Some(false), true), (Health::Broken, true));
+        assert_eq!(judge(Some(false), false), (Health::Degraded, false));
     }
 
     #[test]

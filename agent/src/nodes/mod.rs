@@ -9,6 +9,7 @@ pub(crate) mod encryption;
 pub(crate) mod founding;
 pub(crate) mod grow;
 pub(crate) mod internal_ips;
+pub(crate) mod kernel_check;
 pub(crate) mod nat;
 pub(crate) mod overlay;
 pub mod own_address;

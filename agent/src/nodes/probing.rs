@@ -21,7 +21,7 @@ use crate::nodes::overlay::pair;
 use crate::nodes::probe::{
     Echo, Fault, Packet, Peer, ProbeSocket, Prober, SMALLEST, Verdict, udp_payload,
 };
-use crate::nodes::{detour, peer_diagnostics};
+use crate::nodes::{detour, kernel_check, peer_diagnostics};
 use weft_host::text::first_of;
 use weft_host::{aligned_timer, lock};
 use weft_mesh::FULL_MESH;
@@ -100,7 +100,7 @@ fn renew(slot: &mut Option<ProbeSocket>, address: Option<IpAddr>) {
 /// Probes and answers for ever.
 pub(crate) async fn run(app: Arc<App>) {
     ports::serve(&app);
-    tokio::join!(probe(Arc::clone(&app)), ports::ask(app));
+    tokio::join!(probe(Arc::clone(&app)), ports::ask(Arc::clone(&app)), kernel_check::run(app));
 }
 
 async fn probe(app: Arc<App>) {
@@ -257,13 +257,34 @@ fn fault_condition(
             format!(
                 "large packets ({mtu} bytes, the overlay's MTU) die on the way to {names}; small ones pass"
             ),
-            "something between the nodes carries less than its MTU says: correct it; or find the \
-             largest SIZE that `ping -M do -s SIZE NODE` gets through, and set MTU on all nodes to \
-             SIZE - 22 (with ENCRYPTION: SIZE - 102)"
+            "something between the nodes carries less than its MTU says: correct it, or set a \
+             smaller MTU on all nodes. The agent is measuring the value, and shows it here within a \
+             minute. To get it now: `agent test`"
                 .to_owned(),
         ),
     };
     Some(Condition::new(Health::Degraded, Reason::DataPath, message, hint))
+}
+
+/// Returns the condition for peers to which some source ports get no answer, given with their number.
+fn dead_link_condition(mut peers: Vec<(String, usize)>) -> Option<Condition> {
+    peers.sort();
+    let (first, _) = peers.first()?;
+    let ports = detour::SOURCE_PORTS;
+    let named = peers.iter().map(|(name, dead)| format!("{name} ({dead} of {ports} ports)"));
+    Some(Condition::new(
+        Health::Degraded,
+        Reason::DataPath,
+        format!(
+            "some connections always fail: the tunnel loses all packets of certain UDP source ports \
+             between this node and {}",
+            first_of(named, NAMED)
+        ),
+        format!(
+            "look for a dead link in a bond, LAG or ECMP group between this node and {first}, or a \
+             firewall rule on source ports. This shows the direction: `agent test`"
+        ),
+    ))
 }
 
 /// Both may be one node's: of IPv6 it often has several in the same network, and sends from any.
@@ -362,6 +383,14 @@ impl App {
         faults.peek().is_some() && faults.all(|fault| matches!(fault, Some((Fault::All, _))))
     }
 
+    /// Returns true if other agents are alive, but this node's pods reach none of their nodes.
+    pub(crate) fn reaches_no_live_peer(&self, view: &MeshView) -> bool {
+        let is_alive = |node| view.is_alive(node);
+        let now = self.life.started.elapsed();
+        let all_lost = lock(&self.overlay.probing).prober.loses_all_peers(now, is_alive);
+        all_lost && self.overlay.detouring.dead_ports().is_empty()
+    }
+
     /// Logs changes of the set of broken paths.
     fn log_path_changes(&self, told: &mut BTreeMap<NodeId, Fault>) {
         let now: BTreeMap<NodeId, Fault> =
@@ -426,6 +455,9 @@ impl App {
         let mut faults = self.faults();
         let (differing, well) = self.other_ports(view);
         faults.retain(|(node, fault, _)| *fault != Fault::All || !differing.contains_key(node));
+        // The standing probes have one source port, and may happen to take the dead link.
+        let dead_ports = self.overlay.detouring.dead_ports();
+        faults.retain(|(node, fault, _)| *fault != Fault::All || !dead_ports.contains_key(node));
         let narrow = self.narrow(view);
         let mtu = self.dataplane.mtu();
         let of = |wanted: Fault| {
@@ -437,8 +469,10 @@ impl App {
             peers.sort();
             let (port, direct) = (self.config.vxlan_port, self.config.direct_routing);
             let mut condition = fault_condition(wanted, &peers, mtu, port, direct)?;
-            if wanted == Fault::Large && !narrow.is_empty() {
-                "`MtuTooLarge` says what gets through".clone_into(&mut condition.hint);
+            if wanted == Fault::Large
+                && let Some(fits) = narrow.iter().map(|(_, size)| size).min()
+            {
+                condition.hint = format!("set MTU={fits} on all nodes; `MtuTooLarge` says how");
             }
             if wanted == Fault::All {
                 condition.hint = self.with_firewall(self.with_encryption(condition.hint));
@@ -457,8 +491,13 @@ impl App {
         differing.sort();
         all.extend(ports::condition(&differing, self.config.vxlan_port, well));
         all.extend(peer_diagnostics::too_large(narrow, (mtu, self.config.encryption)));
-        let detours = lock(&self.overlay.routes).detours.clone();
-        all.extend(detours.condition(view, self.me, || {
+        let dead_ports = dead_ports.into_iter().map(|(node, dead)| (view.name_of(node), dead));
+        all.extend(dead_link_condition(dead_ports.collect()));
+        let mut detours = lock(&self.overlay.routes).detours.clone();
+        // A detour that loses packets too is covered by `DataPath`, and is no reason for calm.
+        self.faults().iter().for_each(|(node, ..)| detours.remove(*node));
+        let one_way = self.overlay.detouring.blocked_outbound(self.life.started.elapsed());
+        all.extend(detours.condition(view, self.me, &one_way, || {
             if view.is_behind_nat(self.me)
                 && detours.relays().all(|(node, _)| view.is_behind_nat(node))
             {

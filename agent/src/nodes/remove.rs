@@ -16,6 +16,8 @@ use weft_host::rate_limit::LogSampler;
 use weft_mesh::net::{MeshView, PeerNet};
 
 const PATIENCE: Duration = Duration::from_secs(10);
+/// Time that a starting agent needs to contact the voters.
+const VOTER_CONTACT_PERIOD: Duration = Duration::from_secs(5);
 /// File in STATE_DIR: this node has asked to hand its blocks back. Without a majority the answer
 /// may come when nobody expects it, under the pods of a later life.
 const ASKED: &str = "handing-back";
@@ -54,10 +56,74 @@ impl App {
 
     /// Evicts a node by name or id; the number of addresses it owned.
     pub(crate) async fn evict(&self, name: &str, force: bool) -> Result<u64, BackendError> {
-        self.evict_member(self.find_member(name)?, name, force).await
+        let node = self.find_member(name)?;
+        if node != self.me {
+            self.require_quorum()?;
+        }
+        if node == self.me || force {
+            return self.evict_member(node, name, force).await;
+        }
+        let (agent, pods) = tokio::join!(
+            self.require_agent_down(node, name),
+            self.require_pods_disconnected(node, name)
+        );
+        agent.and(pods)?;
+        self.evict_member(node, name, true).await
     }
 
-    /// The same, of a member that is known.
+    /// Fails at once if most voters are unreachable. A proposal would time out, and might still take
+    /// effect much later, when the node is back.
+    fn require_quorum(&self) -> Result<(), BackendError> {
+        let status = self.consensus.status();
+        let silent = status.voters.iter().filter(|voter| !voter.alive);
+        let silent: Vec<&str> = silent.map(|it| it.name.as_deref().unwrap_or(&it.seat)).collect();
+        let has_majority = silent.is_empty() || 2 * silent.len() < status.voters.len();
+        if status.quorum || has_majority || self.life.started.elapsed() < VOTER_CONTACT_PERIOD {
+            return Ok(());
+        }
+        Err(BackendError::NotReady(format!(
+            "no quorum: {} of {} voters do not answer ({}). Nothing was changed. Bring them back; if \
+             they are lost for good, `agent recover` says what can be done",
+            silent.len(),
+            status.voters.len(),
+            silent.join(", ")
+        )))
+    }
+
+    /// Fails if the node's kernel may still serve pods, which it does without an agent.
+    async fn require_pods_disconnected(
+        &self,
+        node: NodeId,
+        name: &str,
+    ) -> Result<(), BackendError> {
+        let (ledger, view) = (self.consensus.ledger(), self.mesh.view());
+        let has_blocks = ledger.blocks_of(node).next().is_some();
+        if !has_blocks || view.is_alive(node) || runs_under_new_identity(&view, node) {
+            return Ok(());
+        }
+        let why = match self.kernel_answers(node).await {
+            Some(true) => format!(
+                "the agent of {name} is down, but its kernel answers through the tunnel: pods there \
+                 would be cut off. Start its agent; or end its pods and run `agent cleanup` there; or \
+                 turn the machine off; or use --force"
+            ),
+            Some(false) if self.reaches_no_live_peer(&view) => format!(
+                "the tunnel of this node reaches no other node, so it cannot tell whether pods still \
+                 run on {name}. Run rmpeer on another node, or use --force"
+            ),
+            Some(false) => return Ok(()),
+            None => format!(
+                "this node has no address at which to check whether pods still run on {name}. Run \
+                 rmpeer on another node; or make sure that {name} is off, then use --force"
+            ),
+        };
+        Err(BackendError::Conflict(why))
+    }
+
+    /// Evicts a member whose agent is down, or any other member with `force`.
+    ///
+    /// This does not check for running pods. The automatic eviction calls it after the Node was
+    /// deleted, which makes Kubernetes delete the pods too, while the machine may stay up for good.
     pub(crate) async fn evict_member(
         &self,
         node: NodeId,
@@ -69,24 +135,8 @@ impl App {
                 "{name} is this node; run rmpeer on another one"
             )));
         }
-        if self.mesh.view().is_alive(node) && !force {
-            return Err(BackendError::Conflict(format!(
-                "{name} is alive: its pods would lose their addresses; stop it first, or use --force"
-            )));
-        }
-        let answers = if force { Some(false) } else { self.tunnel_answers(node).await };
-        if answers.is_none() && self.consensus.ledger().blocks_of(node).next().is_some() {
-            return Err(BackendError::Conflict(format!(
-                "{name} is silent, and nobody here knows where to ask it through the tunnel: if it lives, \
-                 its pods would lose their addresses. Make sure that it is off, then use --force"
-            )));
-        }
-        if answers == Some(true) {
-            return Err(BackendError::Conflict(format!(
-                "{name} is alive: it answers through the tunnel, only the mesh does not reach it. \
-                 Check that UDP {} (MESH_PORT) is open to it, and from it; or stop it first, or use --force",
-                self.config.mesh_port
-            )));
+        if !force {
+            self.require_agent_down(node, name).await?;
         }
         let owned: u64 = self
             .consensus
@@ -102,6 +152,30 @@ impl App {
                 Ok(owned)
             }
         }
+    }
+
+    /// Fails if the node's agent answers in the mesh or through the tunnel, or cannot be probed.
+    async fn require_agent_down(&self, node: NodeId, name: &str) -> Result<(), BackendError> {
+        if self.mesh.view().is_alive(node) {
+            return Err(BackendError::Conflict(format!(
+                "{name} is alive: its pods would lose their addresses; turn it off first, or use --force"
+            )));
+        }
+        let answers = self.tunnel_answers(node).await;
+        if answers.is_none() && self.consensus.ledger().blocks_of(node).next().is_some() {
+            return Err(BackendError::Conflict(format!(
+                "{name} is silent, and nobody here knows where to ask it through the tunnel: if it lives, \
+                 its pods would lose their addresses. Make sure that it is off, then use --force"
+            )));
+        }
+        if answers == Some(true) {
+            return Err(BackendError::Conflict(format!(
+                "{name} is alive: it answers through the tunnel, only the mesh does not reach it. \
+                 Check that UDP {} (MESH_PORT) is open to it, and from it; or turn it off, or use --force",
+                self.config.mesh_port
+            )));
+        }
+        Ok(())
     }
 
     /// Why no voter may be given up: one that the mesh takes for dead answers through the tunnel, and
@@ -216,6 +290,19 @@ fn is_succeeded(ledger: &Ledger, view: &MeshView, node: NodeId) -> bool {
     let name = ledger.name_of(node);
     let mut others = view.members.keys().filter(|other| **other != node && view.is_alive(**other));
     others.any(|other| view.name_of(*other) == name)
+}
+
+/// Returns true if a live node has the name and underlay address of `node`: the same machine with an
+/// empty STATE_DIR. Its kernel then answers for the new identity.
+fn runs_under_new_identity(view: &MeshView, node: NodeId) -> bool {
+    let Some(old) = view.members.get(&node).map(|member| &member.record) else { return false };
+    view.members.iter().any(|(other, member)| {
+        let new = &member.record;
+        *other != node
+            && view.is_alive(*other)
+            && new.name == old.name
+            && new.underlay.iter().any(|address| old.underlay.contains(address))
+    })
 }
 
 /// Whether a node has handed everything back. A block of which a part is promised to another node

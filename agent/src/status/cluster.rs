@@ -9,6 +9,11 @@ use super::screen::{columns, word};
 use super::text::span;
 use weft_host::text::{clean, count};
 
+/// The state of a node whose agent does not answer.
+const SILENT: &str = "silent";
+/// The state of a node whose kernel does not answer either.
+const UNREACHABLE: &str = "unreachable";
+
 /// The whole screen. At a terminal lines are cut at its width, so that each node keeps to its own.
 pub fn render(cluster: &ClusterStatus, view: View) -> String {
     let mut text = headline(cluster, view);
@@ -39,12 +44,21 @@ fn headline(cluster: &ClusterStatus, view: View) -> String {
     let ill = how_many(&|node| node.health != Health::Ok);
     let state = view.health(cluster.health, &view.bold(word(cluster.health)));
     if ill == 0 {
-        return format!("{state}  {}, all well\n\n", count(nodes.len(), "node"));
+        let mut notes: Vec<_> = nodes.iter().flat_map(|node| &node.conditions).collect();
+        notes.sort_by_key(|note| &note.reason);
+        notes.dedup_by_key(|note| note.reason.clone());
+        let reasons: Vec<_> = notes.iter().map(|note| clean(note.reason.as_str())).collect();
+        let summary = match how_many(&|node| !node.conditions.is_empty()) {
+            0 => "all well".to_owned(),
+            noted => format!("{noted} with notes: {}", reasons.join(", ")),
+        };
+        return format!("{state}  {}, {summary}\n\n", count(nodes.len(), "node"));
     }
     let mut kinds = Vec::new();
     for (number, kind) in [
-        (how_many(&|node| node.health == Health::Broken), "broken"),
-        (how_many(&|node| !node.answers), "silent"),
+        (how_many(&|node| node.answers && node.health == Health::Broken), "broken"),
+        (how_many(&|node| state_word(node) == UNREACHABLE), UNREACHABLE),
+        (how_many(&|node| state_word(node) == SILENT), SILENT),
         (how_many(&|node| node.answers && node.health == Health::Degraded), "degraded"),
     ] {
         if number > 0 {
@@ -52,6 +66,14 @@ fn headline(cluster: &ClusterStatus, view: View) -> String {
         }
     }
     format!("{state}  {ill} of {}: {}\n\n", count(nodes.len(), "node"), kinds.join(", "))
+}
+
+fn state_word(node: &NodeSummary) -> &'static str {
+    match (node.answers, node.kernel_answers) {
+        (true, _) => word(node.health),
+        (false, Some(false)) => UNREACHABLE,
+        (false, _) => SILENT,
+    }
 }
 
 fn row(node: &NodeSummary) -> [String; 6] {
@@ -65,7 +87,7 @@ fn row(node: &NodeSummary) -> [String; 6] {
     let told = |text: String| if node.answers { text } else { "-".to_owned() };
     [
         clean(&node.name),
-        if node.answers { word(node.health).to_owned() } else { "silent".to_owned() },
+        state_word(node).to_owned(),
         told(node.pods.to_string()),
         told(span(node.uptime_s)),
         if node.version.is_empty() { "-".to_owned() } else { clean(&node.version) },
@@ -84,6 +106,7 @@ mod tests {
             name: name.into(),
             health,
             answers: true,
+            kernel_answers: None,
             version: "0.2.0".into(),
             uptime_s: 90,
             pods: 3,
@@ -93,6 +116,21 @@ mod tests {
 
     fn condition(health: Health, reason: Reason, message: &str) -> Condition {
         Condition::new(health, reason, message, "")
+    }
+
+    #[test]
+    fn the_headline_names_notes_and_unreachable_machines() {
+        let headline = |nodes| headline(&ClusterStatus::new(nodes), View::default());
+        let detour = |name| node(name, Health::Ok, vec![condition(Health::Ok, Reason::Detour, "")]);
+        let nodes = vec![detour("n1"), detour("n2"), node("n3", Health::Ok, vec![])];
+        assert_eq!(headline(nodes), "OK  3 nodes, 2 with notes: Detour\n\n");
+        let down = |health, kernel| NodeSummary {
+            health,
+            kernel_answers: Some(kernel),
+            ..NodeSummary::default()
+        };
+        let nodes = vec![down(Health::Broken, false), down(Health::Degraded, true), detour("n3")];
+        assert_eq!(headline(nodes), "BROKEN  2 of 3 nodes: 1 unreachable, 1 silent\n\n");
     }
 
     #[test]

@@ -204,6 +204,8 @@ fn kubernetes(k: &KubernetesStatus) -> String {
 fn overlay(m: &MemberStatus) -> String {
     let via = m.via.as_ref().map(|relay| format!(" via {}", clean(relay))).unwrap_or_default();
     match (m.overlay_ok, m.overlay_rtt_us) {
+        _ if m.kernel_answers == Some(true) => "kernel answers".to_owned(),
+        _ if m.kernel_answers == Some(false) => "unreachable".to_owned(),
         (Some(false), _) => "FAILS".to_owned(),
         (_, Some(us)) => millis(us) + &via,
         (_, None) => format!("-{via}"),

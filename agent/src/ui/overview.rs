@@ -9,6 +9,8 @@ use weft_proto::api::network::{AddressUse, Finding, Network, NetworkNode, NodeRe
 use weft_proto::api::{ClusterStatus, NodeSummary, Status};
 use weft_proto::id::NodeId;
 
+use crate::nodes::cluster_status::apply_kernel_checks;
+
 const MOST_BLOCKS: usize = 16;
 const MOST_EXAMPLES: usize = 5;
 
@@ -22,7 +24,9 @@ pub(super) fn overview(
     names: &BTreeMap<NodeId, String>,
     reports: &Reports,
 ) -> Network {
-    let cluster = ClusterStatus::new(reports.values().map(|it| it.summary.clone()).collect());
+    let mut summaries: Vec<_> = reports.values().map(|it| it.summary.clone()).collect();
+    apply_kernel_checks(&mut summaries, status);
+    let cluster = ClusterStatus::new(summaries);
     let silent = cluster.nodes.iter().filter(|node| !node.answers);
     let silent: BTreeSet<&str> = silent.map(|node| node.name.as_str()).collect_tree();
     let owners: BTreeMap<&str, _> =
@@ -50,6 +54,7 @@ pub(super) fn overview(
         nodes.extend(unlisted.remove(summary.name.as_str()).map(|node| NetworkNode {
             health: Some(summary.health),
             silent: !summary.answers,
+            kernel_answers: summary.kernel_answers,
             reasons: summary.conditions.iter().map(|it| it.reason.clone()).collect(),
             ..node
         }));

@@ -230,6 +230,7 @@ impl MeshHandle {
         others
             .map(|m| MemberStatus {
                 via: None,
+                kernel_answers: None,
                 id: m.record.node.to_string(),
                 name: m.record.name.clone(),
                 state: match m.liveness {

@@ -1,5 +1,6 @@
 //! `GET /v1/cluster`: how all nodes are, as one of them finds by asking.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
@@ -20,6 +21,10 @@ pub struct NodeSummary {
     /// False if it did not answer; its conditions then say what the asking node knows.
     #[serde(default)]
     pub answers: bool,
+    /// Of a node that did not answer: true if only its agent is down, false if the machine is
+    /// unreachable too. Absent if the asking node does not know.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kernel_answers: Option<bool>,
     /// Software version.
     #[serde(default)]
     pub version: String,
@@ -43,6 +48,7 @@ impl From<Status> for NodeSummary {
             name: status.node.name,
             health: status.health,
             answers: true,
+            kernel_answers: None,
             version: status.node.version,
             uptime_s: status.node.uptime_s,
             pods: status.dataplane.pods,
@@ -52,16 +58,11 @@ impl From<Status> for NodeSummary {
 }
 
 impl NodeSummary {
-    /// Forgets that it misses these nodes, and is as well as it would be without them.
-    fn leave_out(&mut self, silent: &BTreeSet<String>) {
-        let before = self.conditions.len();
-        self.conditions.retain(|it| {
-            let known = !it.about.is_empty() && it.about.iter().all(|name| silent.contains(name));
-            it.reason != Reason::PeerDead || !known
-        });
-        if self.conditions.len() < before {
-            self.health = self.conditions.iter().map(|it| it.health).max().unwrap_or_default();
-        }
+    /// Returns true if this node's only fault is that it misses some of the `silent` nodes.
+    fn only_misses(&self, silent: &BTreeSet<String>) -> bool {
+        self.conditions.iter().filter(|it| it.health != Health::Ok).all(|it| {
+            it.reason == Reason::PeerDead && it.about.iter().all(|name| silent.contains(name))
+        })
     }
 }
 
@@ -77,14 +78,14 @@ pub struct ClusterStatus {
 impl ClusterStatus {
     /// Sorts the nodes: the worst first, silent ones before others that are as bad, then by name.
     ///
-    /// A node that is silent has a line of its own. That the others miss it is no trouble of theirs.
+    /// Each node keeps the health that its own status reports. Nodes that merely miss a silent node
+    /// come after those with a fault of their own.
     pub fn new(mut nodes: Vec<NodeSummary>) -> Self {
         let silent: BTreeSet<String> =
             nodes.iter().filter(|node| !node.answers).map(|node| node.name.clone()).collect();
-        for node in &mut nodes {
-            node.leave_out(&silent);
-        }
-        nodes.sort_by(|a, b| (b.health, a.answers, &a.name).cmp(&(a.health, b.answers, &b.name)));
+        nodes.sort_by_cached_key(|node| {
+            (Reverse(node.health), node.answers, node.only_misses(&silent), node.name.clone())
+        });
         Self { health: nodes.first().map(|node| node.health).unwrap_or_default(), nodes }
     }
 }
@@ -115,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn who_misses_a_silent_node_is_well() {
+    fn a_node_that_misses_a_silent_node_keeps_its_health_and_comes_last() {
         let node = |name: &str, answers, missed: &[&str]| {
             let found = |reason| Condition::new(Health::Degraded, reason, "", "");
             let missed = found(Reason::PeerDead).about(missed.iter().copied());
@@ -135,7 +136,8 @@ mod tests {
         ];
         let cluster = ClusterStatus::new(nodes);
         let seen: Vec<_> = cluster.nodes.iter().map(|it| (it.name.as_str(), it.health)).collect();
-        let expected = [("n3", Health::Degraded), ("n2", Health::Degraded), ("n1", Health::Ok)];
+        let expected =
+            [("n3", Health::Degraded), ("n2", Health::Degraded), ("n1", Health::Degraded)];
         assert_eq!((cluster.health, seen.as_slice()), (Health::Degraded, expected.as_slice()));
     }
 

@@ -39,6 +39,9 @@ pub struct NetworkNode {
     /// Its agent does not answer.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub silent: bool,
+    /// Of a silent node: true if only its agent is down, false if the machine is unreachable too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kernel_answers: Option<bool>,
     /// Its blocks, at most 16.
     pub blocks: Vec<IpNet>,
     /// Addresses in all its blocks, of the family that [`AddressUse`] counts.

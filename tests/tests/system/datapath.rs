@@ -135,6 +135,7 @@ fn a_path_that_swallows_large_packets_is_named() -> Result {
     let took = wait_until("the size that gets through", SEARCHED, || {
         let said =
             found(&node.status()?, &Reason::MtuTooLarge).context("nothing said of it yet")?;
+        ensure!(data_path(node)?.iter().all(|c| c.hint.contains("MTU=1350")));
         Ok(said.message.contains("n1 carries 1350") && said.hint.contains("MTU=1350"))
     })?;
     println!("its size is known {took:?} later");
@@ -217,6 +218,7 @@ fn a_node_that_only_the_mesh_misses_is_not_removed() -> Result {
     }
 
     cluster.node_mut(3).kill9()?;
+    cluster.node(3).cut()?;
     // Without a leader it takes more than one try, and the first may have done it.
     wait_until("it to be removed, now that it is gone", NOTICED, || {
         let answer = remove(&cluster)?;

@@ -24,7 +24,7 @@ fn the_last_addresses_are_told() -> Result {
     ensure!(said.health == Health::Degraded && said.hint.contains("agent grow"), "{said:?}");
     ensure!(node.add_pod().is_err(), "there are but six");
     // One word for one matter.
-    wait_condition(node, &Reason::Exhausted)?;
+    ensure!(wait_condition(node, &Reason::Exhausted)?.health == Health::Broken);
     wait_no_condition(node, &Reason::AddressesLow)
 }
 
@@ -67,7 +67,7 @@ fn every_address_is_handed_out_exactly_once() -> Result {
     }
     cluster.assert_reachable(&pods)?;
 
-    // Such a node is well, and says what it lacks: kubelet would leave the pods of another alone.
+    // Such a node stays ready, and says what it lacks: kubelet would leave the pods of another alone.
     let node = cluster.node(1);
     let refused = node.add_pod().err().map(|error| error.to_string());
     ensure!(refused.is_some_and(|why| why.contains("code 11")), "one more address than there are");

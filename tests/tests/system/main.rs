@@ -10,6 +10,8 @@ mod cluster_status;
 mod cni;
 mod container;
 mod datapath;
+mod dead_links;
+mod dead_nodes;
 mod detours;
 mod diagnose;
 mod disks;

@@ -71,6 +71,8 @@ fn a_node_that_was_cut_off_has_one_ledger_with_the_others_again() -> Result {
     })?;
     let cause = wait_condition(cluster.node(3), &Reason::NoUnderlay)?;
     ensure!(cause.message.starts_with("eth0 has no carrier"), "{}", cause.message);
+    ensure!(cause.health == weft_proto::api::Health::Broken, "{cause:?}");
+    ensure!(cluster.node(3).request("GET", "/status", b"")?.code == 200, "its pod stays ready");
     // The others decide something, which node 3 has to learn afterwards.
     let answer = cluster.node(1).request("POST", "/v1/ranges", br#"{"range":"10.64.0.0/16"}"#)?;
     ensure!(answer.code == 204, "{answer:?}");

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use weft_dataplane::Traffic;
@@ -72,6 +73,17 @@ impl Directory {
         self.record(node).filter(|_| !has_nat).into_iter().flat_map(|record| {
             record.underlay.iter().map(|address| SocketAddr::new(*address, record.mesh_port))
         })
+    }
+
+    /// Returns the first peer after `last` that `matches`, wrapping around at the end.
+    pub(super) fn next_peer(
+        &self,
+        last: Option<NodeId>,
+        matches: impl Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
+        let after = (last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        let peers = self.peers.range(after).chain(self.peers.iter());
+        peers.map(|(node, _)| *node).find(|node| matches(*node))
     }
 
     /// Peers whose first hop has got packets, and those of them where nothing has come from it.

@@ -14,15 +14,16 @@ use weft_proto::id::NodeId;
 use weft_proto::names::PROBE_PORT;
 
 use super::directory::Directory;
-use super::paths::{Paths, Probe, ROUND};
+use super::paths::{Members, Paths, Probe, ROUND};
 use super::routes::Detours;
-use super::socket::TunnelSocket;
+use super::socket::{TunnelSocket, port_index};
+use super::sweep::PortSweeps;
 use super::trial::Via;
 use super::wire::Message;
 use crate::daemon::App;
 use crate::nodes::probe::{Echo, udp_payload};
 
-/// Answers to one node within a second: a trial takes up to 142.
+/// Answers to one node within a second: a trial takes up to 142, and a port sweep 64.
 const ANSWERS: u32 = 256;
 
 /// What the task shares with the socket of probes and with the mesh.
@@ -34,6 +35,7 @@ pub(crate) struct Detouring {
 
 struct State {
     paths: Paths,
+    sweeps: PortSweeps,
     directory: Directory,
     socket: TunnelSocket,
     vxlan_port: u16,
@@ -52,8 +54,27 @@ impl State {
             let full = udp_payload(envelope.addresses.1, self.directory.mtu(to));
             content.resize(full.max(content.len()), 0);
         }
+        let port = match message {
+            Message::Request { nonce, .. } | Message::Answer(nonce) => port_index(nonce),
+            Message::Mesh { .. } => 0,
+        };
         if let Some(bytes) = envelope.wrap(&content) {
-            let _ = self.socket.send(&bytes, SocketAddr::new(next, self.vxlan_port));
+            let _ = self.socket.send(&bytes, SocketAddr::new(next, self.vxlan_port), port);
+        }
+    }
+
+    /// Sends the probes that look for dead source ports. `losing` peers have lost a standing probe.
+    fn sweep_ports(&mut self, now: Duration, losing: &[NodeId]) {
+        let Self { paths, sweeps, directory, .. } = self;
+        paths.take_losses().iter().chain(losing).for_each(|node| sweeps.suspect(*node));
+        let is_direct = |node| directory.is_alive(node) && paths.via(node).is_none();
+        let next_peer = |last| directory.next_peer(last, is_direct);
+        let probes = sweeps.tick(now, is_direct, next_peer, &mut rand::rng());
+        let from = directory.me;
+        for (to, nonce) in probes {
+            self.sent += 1;
+            let request = Message::Request { from, via: None, nonce, trial: false, lossy: false };
+            self.send(to, None, request, false);
         }
     }
 
@@ -70,6 +91,7 @@ impl Detouring {
     pub(crate) fn new(detours: &Detours, vxlan_port: u16) -> Arc<Self> {
         let state = State {
             paths: Paths::new(detours.relays().collect_tree()),
+            sweeps: PortSweeps::default(),
             directory: Directory::default(),
             socket: TunnelSocket::default(),
             vxlan_port,
@@ -83,6 +105,16 @@ impl Detouring {
     /// Probes sent since the start.
     pub(crate) fn sent(&self) -> u64 {
         lock(&self.state).sent
+    }
+
+    /// Returns the peers to which some source ports get no answer, with the number of those ports.
+    pub(crate) fn dead_ports(&self) -> BTreeMap<NodeId, usize> {
+        lock(&self.state).sweeps.dead_ports().clone()
+    }
+
+    /// See [`Paths::blocked_outbound`].
+    pub(crate) fn blocked_outbound(&self, now: Duration) -> Vec<NodeId> {
+        lock(&self.state).paths.blocked_outbound(now)
     }
 
     /// Sends a copy of a packet of the mesh on the detour to its node, if there is one.
@@ -109,6 +141,9 @@ pub(crate) fn receive(app: &App, source: SocketAddr, message: Message<'_>) -> bo
                 return false;
             }
             state.send(from, via, Message::Answer(nonce), false);
+            if via.is_none() {
+                state.paths.record_direct_request(now, from);
+            }
             if trial && via.is_some() {
                 state.paths.suspect(from, via);
                 if lossy {
@@ -119,6 +154,9 @@ pub(crate) fn receive(app: &App, source: SocketAddr, message: Message<'_>) -> bo
             true
         }
         Message::Answer(nonce) => {
+            if state.sweeps.record_answer(nonce) {
+                return true;
+            }
             // Else the task would wake up for the deadline of this probe.
             shared.changed.notify_one();
             state.paths.answer(now, nonce)
@@ -163,7 +201,7 @@ async fn steer(app: &App, to_disk: &watch::Sender<Detours>) {
 fn round(app: &App, reader: &mut Option<TrafficReader>) -> bool {
     let (directory, enabled) = (Directory::of(app), app.takes_detours());
     let traffic = if enabled { read(reader, app) } else { Traffic::default() };
-    let losing = if enabled { app.losing_peers() } else { Vec::new() };
+    let losing = app.losing_peers();
     let ledger = app.consensus.ledger();
     let mut state = lock(&app.overlay.detouring.state);
     state.directory = directory;
@@ -173,7 +211,10 @@ fn round(app: &App, reader: &mut Option<TrafficReader>) -> bool {
     paths.retain(|node| enabled && is_member(node));
     let (busy, silent) = directory.busy(&traffic, paths);
     paths.round(app.life.started.elapsed(), &busy, directory, &mut rand::rng());
-    silent.into_iter().chain(losing).for_each(|node| paths.suspect(node, None));
+    if enabled {
+        silent.iter().chain(&losing).for_each(|node| paths.suspect(*node, None));
+    }
+    state.sweep_ports(app.life.started.elapsed(), &losing);
     state.note_mesh_addresses();
     !busy.is_empty()
 }

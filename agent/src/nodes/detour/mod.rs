@@ -13,6 +13,7 @@ mod driver;
 mod paths;
 mod routes;
 mod socket;
+mod sweep;
 #[cfg(test)]
 mod tests;
 mod trial;
@@ -21,5 +22,6 @@ mod wire;
 pub(crate) use driver::{Detouring, receive, run};
 pub use paths::{Members, Paths, Probe, ROUND};
 pub(crate) use routes::Detours;
+pub(crate) use socket::SOURCE_PORTS;
 pub use trial::Via;
 pub use wire::Message;

@@ -43,6 +43,10 @@ const RECOVERED: u32 = 8;
 /// within [`RELAPSE`] after the last return.
 const HOLD: Duration = Duration::from_secs(20);
 const RELAPSE: Duration = Duration::from_secs(300);
+/// A direct path is blocked one way if this many probes in a row are lost while as many of the peer's
+/// arrive, the last one within [`ONE_WAY_MAX_AGE`].
+const ONE_WAY_PROBES: u32 = 5;
+const ONE_WAY_MAX_AGE: Duration = Duration::from_secs(10);
 
 /// What [`Paths`] has to know of the other nodes.
 pub trait Members {
@@ -103,6 +107,11 @@ struct Unused {
     probed: Option<Duration>,
     answers_since: Option<Duration>,
     relapsed: bool,
+    /// Probes lost since the last answer.
+    lost: u32,
+    /// Probes from the peer that arrived directly after the first of those losses.
+    received: u32,
+    last_received: Duration,
 }
 
 /// See the module.
@@ -119,6 +128,8 @@ pub struct Paths {
     suspects_probed: usize,
     /// They have lost a probe, and wait for a trial.
     failing: BTreeSet<NodeId>,
+    /// Peers that lost a probe on the direct path in use, until [`Self::take_losses`].
+    losses: BTreeSet<NodeId>,
     /// The last peer whose turn it was, of busy ones and of those on a detour.
     turns: [Option<NodeId>; 2],
     /// By then all futile trials are paid for, at one a second.
@@ -154,6 +165,29 @@ impl Paths {
         if hint.is_some() {
             self.peers.entry(node).or_default().hint = hint;
         }
+    }
+
+    /// Returns the peers that have lost a probe on the direct path in use since the last call.
+    pub fn take_losses(&mut self) -> BTreeSet<NodeId> {
+        std::mem::take(&mut self.losses)
+    }
+
+    /// Records that a probe from `node` has arrived on the direct path.
+    pub fn record_direct_request(&mut self, now: Duration, node: NodeId) {
+        if let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.direct.lost > 0) {
+            peer.direct.received = peer.direct.received.saturating_add(1);
+            peer.direct.last_received = now;
+        }
+    }
+
+    /// Returns the peers on a detour whose direct packets arrive here, while this node's get lost.
+    pub fn blocked_outbound(&self, now: Duration) -> Vec<NodeId> {
+        let is_one_way = |Peer { direct, .. }: &Peer| {
+            direct.lost.min(direct.received) >= ONE_WAY_PROBES
+                && now < direct.last_received + ONE_WAY_MAX_AGE
+        };
+        let detoured = self.detours.keys().copied();
+        detoured.filter(|node| self.peers.get(node).is_some_and(is_one_way)).collect()
     }
 
     /// A peer has found the direct path to lose packets. Probes go both ways, so this node would find
@@ -266,6 +300,7 @@ impl Paths {
                 (peer.futile, peer.next_trial) = (0, Duration::ZERO);
             }
         } else if probe.via.is_none() {
+            (peer.direct.lost, peer.direct.received) = (0, 0);
             let hold = if peer.direct.relapsed { 2 * HOLD } else { HOLD };
             let is_well = now >= *peer.direct.answers_since.get_or_insert(now) + hold;
             if is_well && self.trials.len() < TRIALS {
@@ -330,12 +365,14 @@ impl Paths {
             let peer = self.peers.entry(probe.to).or_default();
             if probe.via == self.detours.get(&probe.to).copied() {
                 peer.answers_in_a_row = 0;
+                self.losses.extend(probe.via.is_none().then_some(probe.to));
                 if now >= peer.next_trial && !self.trials.contains_key(&probe.to) {
                     self.failing.insert(probe.to);
                 }
                 (*overdue, *deadline) = (true, Some(*sent + LATEST));
             } else if probe.via.is_none() {
                 peer.direct.answers_since = None;
+                peer.direct.lost = peer.direct.lost.saturating_add(1);
             }
             *overdue
         });

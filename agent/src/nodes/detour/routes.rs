@@ -75,11 +75,18 @@ impl Detours {
         }
     }
 
-    /// A note, since no packet is lost. `hint` says what mends a tunnel.
+    /// Removes the detour to a peer.
+    pub(crate) fn remove(&mut self, node: NodeId) {
+        self.0.remove(&node);
+    }
+
+    /// A note, since no packet is lost. `hint` says how to fix a tunnel. `blocked_outbound` lists the
+    /// peers for which only the direction from this node is known to fail.
     pub(crate) fn condition(
         &self,
         view: &MeshView,
         me: NodeId,
+        blocked_outbound: &[NodeId],
         hint: impl FnOnce() -> String,
     ) -> Option<Condition> {
         let living = self.0.iter().filter(|(node, _)| view.is_alive(**node));
@@ -92,7 +99,16 @@ impl Detours {
         let lines = all.iter().map(|(to, Detour { via, since_ms })| {
             format!("{from} → {to} via {} since {}", view.name_of(*via), moment(*since_ms))
         });
-        let message = format!("the direct tunnel loses packets: {}", first_of(lines, NAMED));
+        let mut message = format!(
+            "the direct tunnel loses packets in at least one direction, so traffic is relayed: {}",
+            first_of(lines, NAMED)
+        );
+        let one_way = blocked_outbound.iter().filter(|node| self.0.contains_key(node));
+        let one_way: Vec<String> = one_way.map(|node| view.name_of(*node)).collect();
+        if !one_way.is_empty() {
+            let to = first_of(one_way.iter(), NAMED);
+            message.push_str(&format!(". Only the direction from {from} to {to} is blocked"));
+        }
         let hint = format!(
             "nothing is urgent, and packets return to it by themselves. To mend it, {}",
             hint()

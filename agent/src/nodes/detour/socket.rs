@@ -7,26 +7,46 @@ use nix::sys::socket::{setsockopt, sockopt};
 
 use crate::nodes::probe::{Fragments, prepare};
 
-/// A socket for each family, opened when it is needed. Routes and rules treat what it sends like the
-/// kernel's own packets, so it is encrypted where these are.
+/// Number of source ports that probes use, so that they cross every link of a bond or ECMP group.
+pub(crate) const SOURCE_PORTS: usize = 32;
+
+/// Returns the index of the source port for the probe with this nonce. The answer uses the same index,
+/// so probes with equal indexes take the same links in both directions.
+pub(super) fn port_index(nonce: u64) -> usize {
+    (nonce % SOURCE_PORTS as u64) as usize
+}
+
+/// Sockets for each family, opened when they are needed. Routes and rules treat what they send like
+/// the kernel's own packets, so it is encrypted where these are.
 #[derive(Debug, Default)]
-pub(super) struct TunnelSocket([Option<UdpSocket>; 2]);
+pub(super) struct TunnelSocket([Vec<UdpSocket>; 2]);
 
 impl TunnelSocket {
-    /// Sends now or not at all.
-    pub(super) fn send(&mut self, bytes: &[u8], to: SocketAddr) -> io::Result<()> {
-        let socket = match &mut self.0[usize::from(to.is_ipv6())] {
-            Some(socket) => socket,
-            slot => slot.insert(open(to.ip())?),
-        };
-        socket.send_to(bytes, to).map(drop)
+    /// Sends from the source port with this index, now or not at all.
+    pub(super) fn send(&mut self, bytes: &[u8], to: SocketAddr, index: usize) -> io::Result<()> {
+        let sockets = &mut self.0[usize::from(to.is_ipv6())];
+        if sockets.is_empty() {
+            *sockets = open_all(to.ip())?;
+        }
+        sockets[index % SOURCE_PORTS].send_to(bytes, to).map(drop)
     }
 }
 
-fn open(like: IpAddr) -> io::Result<UdpSocket> {
+/// Prefers consecutive ports below an ephemeral one: XOR and CRC hashes spread those evenly.
+fn open_all(like: IpAddr) -> io::Result<Vec<UdpSocket>> {
+    let first = open(like, 0)?;
+    let base = first.local_addr()?.port();
+    let mut sockets = vec![first];
+    for offset in 1..SOURCE_PORTS as u16 {
+        sockets.push(open(like, base.saturating_sub(offset)).or_else(|_| open(like, 0))?);
+    }
+    Ok(sockets)
+}
+
+fn open(like: IpAddr, port: u16) -> io::Result<UdpSocket> {
     let any: IpAddr =
         if like.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0))?;
+    let socket = UdpSocket::bind((any, port))?;
     prepare(&socket, Fragments::Allowed)?;
     // Nobody reads it.
     setsockopt(&socket, sockopt::RcvBuf, &0)?;

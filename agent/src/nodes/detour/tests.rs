@@ -162,6 +162,9 @@ impl World {
         let to = index(probe.to);
         let arrived = self.carry(me, probe.via, to, probe.large);
         let Some(there) = arrived.filter(|_| !self.stopped.contains(&to)) else { return };
+        if probe.via.is_none() {
+            self.nodes[to].record_direct_request(self.now, id(me));
+        }
         if probe.trial && probe.via.is_some() {
             self.nodes[to].suspect(id(me), probe.via);
             if probe.lossy {
@@ -265,6 +268,19 @@ fn two_hundred_nodes_do_without_a_fifth_of_their_tunnels() {
     world.faults.clear();
     world.run(secs(45));
     assert_eq!(world.detours(), 0);
+}
+
+#[test]
+fn a_one_way_block_is_attributed_to_its_direction_only() {
+    let blamed = |faults: &[((usize, usize), Fault)]| {
+        let mut world = World::new(3, 1);
+        world.faults.extend(faults.iter().copied());
+        world.run(secs(20));
+        [0, 1].map(|node| world.nodes[node].blocked_outbound(world.now).len())
+    };
+    assert_eq!(blamed(&[((0, 1), Fault::Cut)]), [1, 0]);
+    assert_eq!(blamed(&[((0, 1), Fault::Cut), ((1, 0), Fault::Cut)]), [0, 0]);
+    assert_eq!(blamed(&[((0, 1), Fault::Loses(0.3))]), [0, 0]);
 }
 
 #[test]

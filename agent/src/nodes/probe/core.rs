@@ -27,6 +27,8 @@ const TIMEOUT: Duration = Duration::from_millis(1500);
 const LOSSES: u32 = 4;
 /// A peer that never answered yet may still be starting.
 const GRACE: Duration = Duration::from_secs(10);
+/// Without any answer for this long, the peers that await their turn count as lost too.
+const TOTAL_LOSS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Where a peer's echo is, and what it must be able to receive.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -189,6 +191,7 @@ pub struct Prober {
     cursor: Option<NodeId>,
     /// The same among peers with a verdict against them.
     faulty: Option<NodeId>,
+    last_answer: Duration,
     counters: Counters,
 }
 
@@ -324,6 +327,7 @@ impl Prober {
         };
         self.flights.remove(&nonce);
         self.counters.answered += 1;
+        self.last_answer = now;
         let Some(entry) = self.peers.get_mut(&flight.node) else { return true };
         entry.in_flight = entry.in_flight.saturating_sub(1);
         match flight.size {
@@ -359,6 +363,15 @@ impl Prober {
     /// Of all peers.
     pub fn verdicts(&self) -> impl Iterator<Item = (NodeId, Verdict)> + '_ {
         self.peers.iter().map(|(node, entry)| (*node, entry.verdict()))
+    }
+
+    /// Returns true if some peers are alive, and no probe to any of them is answered. In a large
+    /// cluster it does not wait for a verdict on every peer, which takes minutes.
+    pub fn loses_all_peers(&self, now: Duration, is_alive: impl Fn(NodeId) -> bool) -> bool {
+        let alive = || self.peers.iter().filter(|(node, _)| is_alive(**node)).map(|(_, it)| it);
+        let lost = alive().filter(|entry| entry.small.lost()).count();
+        let is_silent = now >= self.last_answer + TOTAL_LOSS_TIMEOUT;
+        lost > 0 && lost == alive().count() || lost >= URGENT && is_silent
     }
 
     /// Peers whose last probe, small or large, was lost.

@@ -108,6 +108,21 @@ fn a_dead_path_is_named_and_heals() {
 }
 
 #[test]
+fn total_loss_is_told_from_one_dead_path_in_clusters_of_any_size() {
+    for peers in [2, 2000] {
+        let mut world = World::new(peers);
+        world.seconds(15, |_| true);
+        world.seconds(40, |ask| ask.node != node(1));
+        assert!(!world.prober.loses_all_peers(world.now, |_| true));
+        world.seconds(40, |_| false);
+        assert!(world.prober.loses_all_peers(world.now, |_| true));
+        assert!(!world.prober.loses_all_peers(world.now, |_| false), "no peer is alive");
+        world.seconds(3, |_| true);
+        assert!(!world.prober.loses_all_peers(world.now, |_| true));
+    }
+}
+
+#[test]
 fn a_fault_among_many_ends_soon_after_its_cause() {
     let mut world = World::new(2000);
     world.seconds(1100, |_| true);

@@ -121,6 +121,7 @@ pub(crate) fn status() -> Status {
 fn member(id: &str, name: &str, state: &str, host: u8) -> MemberStatus {
     MemberStatus {
         via: None,
+        kernel_answers: None,
         id: id.into(),
         name: name.into(),
         state: state.into(),
