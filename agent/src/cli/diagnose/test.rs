@@ -72,16 +72,23 @@ fn run(client: &Client, args: &TestArgs) -> anyhow::Result<bool> {
         perform(client, &args.nodes, Test { plan, named: args.to.clone(), ..Test::default() })?;
     let checks = test.judge();
     let failed = checks.iter().find(|check| check.result == Mark::Failed);
+    let untested = failed.is_none() && !sent_packets(&checks);
     let summary = summary(&checks, test.nodes.len(), start.elapsed());
     let text = match args.output.output {
         Output::Json => format!(
             "{:#}",
-            json!({ "passed": failed.is_none(), "summary": summary, "checks": checks })
+            json!({ "passed": failed.is_none() && !untested, "summary": summary, "checks": checks })
         ),
         Output::Text => checks.iter().map(line).chain([format!("\n{summary}")]).collect(),
     };
     Out::default().text(&text)?;
+    ensure!(!untested, "nothing to test: start a pod or a second node, or name a server with --to");
     Ok(failed.is_none())
+}
+
+/// Returns true if a check has passed that sends packets. That agents answer does not count.
+fn sent_packets(checks: &[Check]) -> bool {
+    checks.iter().any(|check| check.result == Mark::Ok && check.check != "nodes")
 }
 
 /// Leads these nodes through the three steps.
@@ -153,6 +160,13 @@ fn summary(checks: &[Check], nodes: usize, took: Duration) -> String {
         };
         return format!("FAILED: {}{more}.", clean(&first.message));
     }
+    if !sent_packets(checks) {
+        return "NOT TESTED: no packet was sent.".to_owned();
+    }
+    let notes = match those(Mark::Note).count() {
+        0 => String::new(),
+        notes => format!(" See {} above.", count(notes, "note")),
+    };
     let skipped: Vec<&str> = those(Mark::Skipped).map(|check| check.check).collect();
     let but = if skipped.is_empty() {
         String::new()
@@ -161,7 +175,7 @@ fn summary(checks: &[Check], nodes: usize, took: Duration) -> String {
     };
     let tenths = took.as_millis().div_ceil(100);
     format!(
-        "PASSED: the network works on {}, in {}.{} s{but}.",
+        "PASSED: the network works on {}, in {}.{} s{but}.{notes}",
         count(nodes, "node"),
         tenths / 10,
         tenths % 10

@@ -16,7 +16,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use weft_proto::Family;
-use weft_proto::api::{Condition, Reason};
+use weft_proto::api::{Condition, Health, Reason};
 
 use super::connect::{self, Outcome};
 use crate::daemon::App;
@@ -129,7 +129,12 @@ pub(super) async fn begin(app: &App, run: u64) -> Result<Station, String> {
     }
     let ports = app.health.diagnoses.tests.begin(run, &own)?;
     let mut status = app.build_status();
-    status.conditions.retain(|condition| ABOUT_PACKETS.contains(&condition.reason));
+    // Packets between running pods can be fine on a node that starts no new pod.
+    status.conditions.retain(|it| {
+        ABOUT_PACKETS.contains(&it.reason)
+            || it.health == Health::Broken
+            || it.reason == Reason::AddressesLow
+    });
 
     let judged = status.policy.iter().flat_map(|policy| &policy.pods);
     let closed = judged.filter(|pod| pod.ingress.isolated || pod.ingress.restricted);

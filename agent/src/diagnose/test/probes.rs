@@ -15,6 +15,7 @@ use weft_host::{lock, machine};
 
 use super::{Arrivals, Count, NODES, Path};
 use crate::diagnose::connect::micros;
+use crate::nodes::detour::SOURCE_PORTS;
 use crate::nodes::probe::{Fragments, prepare, udp_payload};
 
 /// Tests at one time.
@@ -118,6 +119,9 @@ pub(crate) struct Runs(Arc<Mutex<BTreeMap<u64, Arc<Run>>>>);
 pub(crate) struct Run {
     number: u64,
     began: Instant,
+    /// [`SOURCE_PORTS`] sockets for each family. The kernel derives the tunnel's source port from a
+    /// probe's ports, so probes from different sockets cross different links of a bond or ECMP group.
+    /// Other nodes send to the first socket of the family.
     sockets: Vec<(SocketAddr, UdpSocket)>,
     tallies: Mutex<BTreeMap<IpAddr, Tally>>,
     ended: Notify,
@@ -141,8 +145,9 @@ impl Runs {
         }
         let open =
             |ip: &IpAddr| open(*ip).map_err(|e| format!("it cannot open a port at {ip}: {e}"));
-        let sockets = own.iter().map(open).collect::<Result<Vec<_>, _>>()?;
-        let ports = sockets.iter().map(|(at, _)| *at).collect();
+        let addresses = own.iter().cycle().take(own.len() * SOURCE_PORTS);
+        let sockets = addresses.map(open).collect::<Result<Vec<_>, _>>()?;
+        let ports = sockets.iter().take(own.len()).map(|(at, _)| *at).collect();
         let (tallies, ended) = Default::default();
         let run = Arc::new(Run { number, began: Instant::now(), sockets, tallies, ended });
         runs.insert(number, Arc::clone(&run));
@@ -193,13 +198,14 @@ impl Run {
         }
     }
 
-    fn socket(&self, to: SocketAddr) -> Option<&(SocketAddr, UdpSocket)> {
-        self.sockets.iter().find(|(own, _)| own.is_ipv4() == to.is_ipv4())
+    fn socket(&self, to: SocketAddr, index: usize) -> Option<&(SocketAddr, UdpSocket)> {
+        let mut of_family = self.sockets.iter().filter(|(own, _)| own.is_ipv4() == to.is_ipv4());
+        of_family.nth(index % SOURCE_PORTS)
     }
 
-    /// Sends an IP packet of `size` bytes, or the smallest there is.
-    fn send(&self, to: SocketAddr, kind: Kind, size: u32) {
-        let Some((_, socket)) = self.socket(to) else { return };
+    /// Sends an IP packet of `size` bytes, or the smallest there is, from the socket with this index.
+    fn send(&self, to: SocketAddr, kind: Kind, size: u32, index: usize) {
+        let Some((_, socket)) = self.socket(to, index) else { return };
         let size = u16::try_from(size).unwrap_or(u16::MAX);
         let probe =
             Probe { run: self.number, kind, answer: false, size, sent_us: micros(self.began) };
@@ -229,7 +235,7 @@ impl Run {
 
     /// Probes the paths to all `peers` but this node. A full-size probe has the smaller of the two MTUs.
     pub(super) async fn probe(&self, peers: &[(SocketAddr, u32)], mtu: u32) -> Vec<Path> {
-        let other = |at: SocketAddr| self.socket(at).is_some_and(|(own, _)| own.ip() != at.ip());
+        let other = |at: SocketAddr| self.socket(at, 0).is_some_and(|(own, _)| own.ip() != at.ip());
         let peers = peers.iter().filter(|(at, _)| other(*at));
         let peers: Vec<_> = peers.map(|(at, theirs)| (*at, mtu.min(*theirs))).collect();
         for (_, socket) in &self.sockets {
@@ -243,13 +249,14 @@ impl Run {
             // Where nodes are that busy, what is missing is late, and more probes would make it worse.
             let rounds = if self.slowest() > PATIENCE[0] { 0 } else { rounds };
             let rounds = rounds.clamp(least, ROUNDS);
-            for _ in 0..rounds {
+            // Both passes use the same sockets, so a dead link loses a second probe.
+            for round in 0..rounds {
                 for (to, full) in &open {
                     // Where one probe has to do: a path that carries a large one carries small ones.
                     if rounds > 1 {
-                        self.send(*to, Kind::Small, 0);
+                        self.send(*to, Kind::Small, 0, 2 * round + 1);
                     }
-                    self.send(*to, Kind::Large, *full);
+                    self.send(*to, Kind::Large, *full, 2 * round);
                 }
                 tokio::time::sleep(PAUSE).await;
             }
@@ -292,7 +299,7 @@ impl Run {
         for (to, full) in paths.iter().filter(narrow).take(SEARCHES) {
             let step = (full / SIZES / 10 * 10).max(10);
             for size in (1..SIZES).filter_map(|less| full.checked_sub(less * step)) {
-                self.send(*to, Kind::Sized, size);
+                self.send(*to, Kind::Sized, size, 0);
             }
             tokio::time::sleep(PAUSE).await;
         }
@@ -315,6 +322,16 @@ mod tests {
         assert_eq!(paths[0].sent.largest, 1400);
         assert_eq!(stranger.get(8).unwrap().probe(&peers, 1450).await[0].rtt_us, None);
         assert_eq!(other.end(7).unwrap(), [(ip(1), paths[0].sent)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn probes_come_from_many_source_ports() {
+        let (runs, peer) = (Runs::default(), std::net::UdpSocket::bind("127.0.0.2:0").unwrap());
+        peer.set_nonblocking(true).unwrap();
+        runs.begin(7, &[[127, 0, 0, 1].into()]).unwrap();
+        runs.get(7).unwrap().probe(&[(peer.local_addr().unwrap(), 100)], 100).await;
+        let ports = std::iter::from_fn(|| Some(peer.recv_from(&mut [0; 1]).ok()?.1.port()));
+        assert_eq!(ports.collect::<std::collections::BTreeSet<_>>().len(), SOURCE_PORTS);
     }
 
     #[tokio::test(start_paused = true)]

@@ -133,6 +133,16 @@ fn nodes_that_are_away_are_told_apart_and_detours_are_named() -> Result {
 }
 
 #[test]
+fn it_does_not_pass_without_packets_and_notes_a_full_range() -> Result {
+    let cluster = start(Cluster::builder().nodes(1).range("10.32.0.0/29"))?;
+    let node = cluster.node(1);
+    agent(node, "test")?.says(2, &["NOT TESTED", "start a pod"])?;
+    agent(node, "test -o json")?.says(2, &["\"passed\": false"])?;
+    let _pods = cluster.add_pods(5)?;
+    wait_says(node, "test", 0, &["PASSED", "AddressesLow on n1", "See 1 note above"])
+}
+
+#[test]
 fn it_needs_the_token_and_a_cluster_key() -> Result {
     let cluster = start(Cluster::builder().nodes(2).env("PASSWORD", ""))?;
     let node = cluster.node(1);

@@ -145,7 +145,7 @@ pub(super) fn checks(test: &Test, faults: &[Broken<'_>]) -> Vec<Check> {
     }
     if let Some(worst) = lossy.iter().map(figure).max() {
         let message = format!("packets are lost, up to {worst} %, on {}", between(&lossy));
-        let hint = "`ip -s link` on these nodes shows whether a device drops them; else it is the network between";
+        let hint = "`ip -s link` on these nodes shows whether a device drops them; else it is the network between, for example one dead link of a bond or ECMP group";
         checks.push(Check::failed("small", message, hint.to_owned()));
     }
     if checks.is_empty() {
