@@ -19,7 +19,12 @@ pub fn shim() -> Result<PathBuf> {
     find("weft")
 }
 
-/// The directory that holds both.
+/// The server that runs in the pods of the end-to-end tests.
+pub fn e2e_server() -> Result<PathBuf> {
+    find("e2e-server")
+}
+
+/// The directory that holds the agent and the plugin.
 pub fn directory() -> Result<PathBuf> {
     Ok(agent()?.parent().map(Path::to_path_buf).unwrap_or_default())
 }

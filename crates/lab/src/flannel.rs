@@ -136,12 +136,23 @@ pub fn tunnel(
     own: (usize, IpAddr),
     nodes: impl Iterator<Item = (usize, IpAddr)>,
 ) -> Result<()> {
+    tunnel_over(netns, "eth0", family, own, nodes)
+}
+
+/// Like [`tunnel`], with the tunnel bound to the interface `uplink`.
+pub fn tunnel_over(
+    netns: &Netns,
+    uplink: &str,
+    family: Family,
+    own: (usize, IpAddr),
+    nodes: impl Iterator<Item = (usize, IpAddr)>,
+) -> Result<()> {
     let (number, address) = own;
     // The real one has a tunnel over IPv6, of the same number.
     let (device, id) = if family.is_ipv6() { ("flannel-v6.1", 2) } else { ("flannel.1", 1) };
     let vtep = |node: usize| format!("02:00:00:00:{id:02x}:{node:02x}");
     netns.ip(&format!(
-        "link add {device} address {} type vxlan id {id} dev eth0 local {address} dstport 8472 nolearning\n\
+        "link add {device} address {} type vxlan id {id} dev {uplink} local {address} dstport 8472 nolearning\n\
          link set {device} mtu 1450 up\n{}",
         vtep(number),
         give(&host(family, number, 0), device),

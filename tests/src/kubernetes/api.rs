@@ -184,7 +184,13 @@ impl Server {
     pub(crate) fn start(&mut self) -> Result<Duration> {
         let start = Instant::now();
         if self.etcd.is_none() {
-            self.etcd = Some(self.start_etcd()?);
+            self.etcd = Some(start_etcd(
+                &self.binaries,
+                self.spec.netns.as_ref(),
+                &self.directory,
+                SocketAddr::new(Ipv4Addr::LOCALHOST.into(), self.spec.ports[1]),
+                self.spec.ports[2],
+            )?);
         }
         if self.api.is_none() {
             self.api = Some(self.start_api()?);
@@ -206,25 +212,6 @@ impl Server {
             Some(error) => Err(error),
             None => Ok(start.elapsed()),
         }
-    }
-
-    fn start_etcd(&self) -> Result<Process> {
-        let client = format!("http://127.0.0.1:{}", self.spec.ports[1]);
-        let peer = format!("http://127.0.0.1:{}", self.spec.ports[2]);
-        let argv = [
-            self.binaries.path("etcd").display().to_string(),
-            format!("--data-dir={}", self.path("etcd").display()),
-            format!("--listen-client-urls={client}"),
-            format!("--advertise-client-urls={client}"),
-            format!("--listen-peer-urls={peer}"),
-            format!("--initial-advertise-peer-urls={peer}"),
-            format!("--initial-cluster=default={peer}"),
-            // Nothing here has to outlive the machine.
-            "--unsafe-no-fsync".to_owned(),
-            "--logger=zap".to_owned(),
-            "--log-level=warn".to_owned(),
-        ];
-        Process::start(self.spec.netns.as_ref(), &self.path("etcd.log"), &argv, &[])
     }
 
     fn start_api(&self) -> Result<Process> {
@@ -270,6 +257,31 @@ impl Server {
         let log = self.path(&format!("{name}.log"));
         Process::start(self.spec.netns.as_ref(), &log, &argv, &[])
     }
+}
+
+/// Starts etcd, with its data and log in `directory`.
+pub(super) fn start_etcd(
+    binaries: &Binaries,
+    netns: Option<&Netns>,
+    directory: &Path,
+    client: SocketAddr,
+    peer_port: u16,
+) -> Result<Process> {
+    let peer = format!("http://127.0.0.1:{peer_port}");
+    let argv = [
+        binaries.path("etcd").display().to_string(),
+        format!("--data-dir={}", directory.join("etcd").display()),
+        format!("--listen-client-urls=http://{client}"),
+        format!("--advertise-client-urls=http://{client}"),
+        format!("--listen-peer-urls={peer}"),
+        format!("--initial-advertise-peer-urls={peer}"),
+        format!("--initial-cluster=default={peer}"),
+        // Nothing here has to outlive the machine.
+        "--unsafe-no-fsync".to_owned(),
+        "--logger=zap".to_owned(),
+        "--log-level=warn".to_owned(),
+    ];
+    Process::start(netns, &directory.join("etcd.log"), &argv, &[])
 }
 
 /// A port that was free a moment ago.

@@ -1,5 +1,5 @@
-//! The programs of a cluster: those of the directory that whoever runs the tests has named, and for
-//! the rest those that `tests/kubernetes/build` makes.
+//! The binaries of a cluster: those in the directory that `make e2e KUBERNETES=…` names, and
+//! otherwise those that `tests/kubernetes/build` installs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,10 +7,12 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
-/// The version of Kubernetes that is built.
-const BUILT: &str = "1.20.2";
-/// A directory with programs of another version; it need not have all.
-const NAMED: &str = "WEFT_KUBERNETES";
+/// The Kubernetes version that is installed by default.
+const DEFAULT_VERSION: &str = "1.34.3";
+/// The oldest supported version, chosen with `1.20`.
+const OLDEST_VERSION: &str = "1.20.2";
+/// Holds `1.34`, `1.20`, or a directory with some or all binaries of another version.
+const CHOICE_VARIABLE: &str = "WEFT_KUBERNETES";
 
 const API: &[&str] = &["etcd", "kube-apiserver", "kubectl"];
 const OTHERS: &[&str] = &[
@@ -24,14 +26,16 @@ const OTHERS: &[&str] = &[
     "kube-controller-manager",
     "kube-scheduler",
     "kube-proxy",
-    "agnhost",
 ];
+/// Needed only by clusters that kubeadm sets up.
+const KUBEADM: &[&str] = &["kubeadm", "helm", "coredns"];
 
 /// Where the programs are.
 #[derive(Debug, Clone)]
 pub struct Binaries {
     /// The first one that has a program counts.
     directories: Vec<PathBuf>,
+    names: Vec<&'static str>,
 }
 
 impl Binaries {
@@ -45,15 +49,25 @@ impl Binaries {
         Self::with(&[API, OTHERS].concat(), "")
     }
 
-    fn with(names: &[&str], option: &str) -> Result<Self> {
+    /// The binaries for a cluster that kubeadm sets up.
+    pub fn with_kubeadm() -> Result<Self> {
+        Self::with(&[API, OTHERS, KUBEADM].concat(), "")
+    }
+
+    fn with(names: &[&'static str], option: &str) -> Result<Self> {
         let cache = match std::env::var_os("WEFT_CACHE") {
             Some(cache) => PathBuf::from(cache),
             None => Path::new(&std::env::var_os("HOME").context("no HOME and no WEFT_CACHE")?)
                 .join(".cache/weft"),
         };
-        let built = cache.join(format!("kubernetes-{BUILT}/bin"));
-        let named = std::env::var_os(NAMED).filter(|value| !value.is_empty()).map(PathBuf::from);
-        let own = Self { directories: named.into_iter().chain([built.clone()]).collect() };
+        let (version, named) = match std::env::var(CHOICE_VARIABLE).unwrap_or_default().as_str() {
+            "" | "1.34" => (DEFAULT_VERSION, None),
+            "1.20" => (OLDEST_VERSION, None),
+            directory => (DEFAULT_VERSION, Some(PathBuf::from(directory))),
+        };
+        let built = cache.join(format!("kubernetes-{version}/bin"));
+        let directories = named.into_iter().chain([built.clone()]).collect();
+        let own = Self { directories, names: names.to_vec() };
         for name in names {
             if !own.path(name).is_file() {
                 // A skip would look like a pass.
@@ -76,7 +90,7 @@ impl Binaries {
             return Ok(only.clone());
         }
         let directory = into()?;
-        for name in [API, OTHERS].concat() {
+        for name in &self.names {
             // What a link points at; the link itself leads nowhere inside a node.
             let from = fs::canonicalize(self.path(name))?;
             let to = directory.join(name);

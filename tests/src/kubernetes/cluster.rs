@@ -1,5 +1,7 @@
 //! A whole cluster: control plane and nodes, each in its own namespaces.
 
+mod kubeadm;
+
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -20,6 +22,7 @@ use super::options::Options;
 use super::process::{Process, tail};
 
 const BRIDGE: &str = "br0";
+const RUN_BY_KUBEADM: &str = "kubeadm runs the control plane of this cluster";
 /// How long nodes may take to register.
 const REGISTER: Duration = Duration::from_secs(120);
 
@@ -28,7 +31,8 @@ const REGISTER: Duration = Duration::from_secs(120);
 pub struct KubeCluster {
     nodes: Vec<KubeNode>,
     parts: Vec<Process>,
-    server: Server,
+    /// `None` if kubeadm runs the control plane on the first node.
+    server: Option<Server>,
     netns: Netns,
     kubectl: Kubectl,
     binaries: Binaries,
@@ -44,8 +48,37 @@ impl KubeCluster {
     /// Starts a control plane and `nodes` nodes. `archives` are images that all
     /// nodes have from the start. Waits until the nodes have registered.
     pub fn start(nodes: u8, archives: &[PathBuf]) -> Result<Self> {
-        let options = Options::chosen()?;
         let binaries = Binaries::all()?;
+        let options = Options::chosen(&binaries)?;
+        let mut cluster = Self::prepare(binaries, options, archives)?;
+        let families = cluster.families();
+        let spec = Spec {
+            netns: Some(cluster.netns.clone()),
+            address: families[0].control_plane(),
+            listen: match families {
+                [only] => only.control_plane(),
+                // IPv4 as well.
+                _ => Family::V6.any(),
+            },
+            services: joined(families, Family::services),
+            ports: PORTS,
+            controllers: true,
+        };
+        let mut server =
+            Server::new(cluster.binaries.clone(), cluster.control_plane_files()?, spec)?;
+        server.start()?;
+        cluster.kubectl = server.kubectl(ADMIN, &server.token(ADMIN))?;
+        cluster.server = Some(server);
+        cluster.start_parts()?;
+        for _ in 0..nodes {
+            cluster.add_node()?;
+        }
+        cluster.wait_registered()?;
+        Ok(cluster)
+    }
+
+    /// Creates the images and the underlay. The cluster has no control plane and no nodes yet.
+    fn prepare(binaries: Binaries, options: Options, archives: &[PathBuf]) -> Result<Self> {
         let home = Home::new()?;
         let programs = binaries.gathered(|| home.directory("programs"))?;
         let images = home.directory("images")?;
@@ -62,25 +95,12 @@ impl KubeCluster {
             lines += &family.add(family.control_plane(), BRIDGE);
         }
         netns.ip(&lines)?;
-        let spec = Spec {
-            netns: Some(netns.clone()),
-            address: options.families[0].control_plane(),
-            listen: match options.families {
-                [only] => only.control_plane(),
-                // IPv4 as well.
-                _ => Family::V6.any(),
-            },
-            services: joined(options.families, Family::services),
-            ports: PORTS,
-            controllers: true,
-        };
-        let mut server = Server::new(binaries.clone(), home.directory("control-plane")?, spec)?;
-        server.start()?;
-        let kubectl = server.kubectl(ADMIN, &server.token(ADMIN))?;
-        let mut cluster = Self {
+        let kubeconfig = home.directory("control-plane")?.join("admin.conf");
+        let kubectl = Kubectl::new(binaries.path("kubectl"), kubeconfig, Some(netns.clone()));
+        Ok(Self {
             nodes: Vec::new(),
             parts: Vec::new(),
-            server,
+            server: None,
             netns,
             kubectl,
             binaries,
@@ -88,25 +108,29 @@ impl KubeCluster {
             options,
             logs: log_directory(),
             home,
-        };
-        cluster.start_parts()?;
-        for _ in 0..nodes {
-            cluster.add_node()?;
-        }
-        cluster.wait_registered()?;
-        Ok(cluster)
+        })
+    }
+
+    /// The directory with the control plane's data and logs.
+    fn control_plane_files(&self) -> Result<PathBuf> {
+        self.home.directory("control-plane")
+    }
+
+    fn server(&self) -> Result<&Server> {
+        self.server.as_ref().context(RUN_BY_KUBEADM)
     }
 
     fn start_parts(&mut self) -> Result<()> {
-        let key = self.server.path("service-accounts.key");
+        let server = self.server()?;
+        let key = server.path("service-accounts.key");
         let manager = [
             "--use-service-account-credentials=true".to_owned(),
             format!("--service-account-private-key-file={}", key.display()),
-            format!("--root-ca-file={}", self.server.certificate().display()),
+            format!("--root-ca-file={}", server.certificate().display()),
         ];
         self.parts = vec![
-            self.server.start_part("kube-controller-manager", &manager)?,
-            self.server.start_part("kube-scheduler", &[])?,
+            server.start_part("kube-controller-manager", &manager)?,
+            server.start_part("kube-scheduler", &[])?,
         ];
         Ok(())
     }
@@ -127,10 +151,12 @@ impl KubeCluster {
             underlay: self.netns.clone(),
             bridge: BRIDGE.to_owned(),
             families: self.options.families,
-            url: self.server.url(),
-            certificate: self.server.certificate(),
-            kubelet_token: self.server.token(&format!("system:node:{name}")),
-            proxy_token: self.server.token("system:kube-proxy"),
+            credentials: self.server.as_ref().map(|server| node::Credentials {
+                url: server.url(),
+                certificate: server.certificate(),
+                kubelet_token: server.token(&format!("system:node:{name}")),
+                proxy_token: server.token("system:kube-proxy"),
+            }),
             name,
         };
         self.nodes.push(KubeNode::new(spec)?);
@@ -159,7 +185,7 @@ impl KubeCluster {
 
     /// Another identity: the token may be that of a service account.
     pub fn kubectl_as(&self, name: &str, token: &str) -> Result<Kubectl> {
-        self.server.kubectl(name, token)
+        self.server()?.kubectl(name, token)
     }
 
     /// Node `number`, from 1.
@@ -193,14 +219,10 @@ impl KubeCluster {
         self.options.families
     }
 
-    /// Those that a cluster would have.
-    pub fn chosen_families() -> Result<&'static [Family]> {
-        Ok(Options::chosen()?.families)
-    }
-
     /// The API server's own address of that family.
     pub fn api(&self, family: Family) -> SocketAddr {
-        SocketAddr::new(family.control_plane(), PORTS[0])
+        let host = if self.server.is_some() { family.control_plane() } else { family.node(1) };
+        SocketAddr::new(host, PORTS[0])
     }
 
     /// What it consists of, with versions.
@@ -217,6 +239,18 @@ impl KubeCluster {
         ))
     }
 
+    /// Imports an image with the netfilter tools and `files` on all nodes.
+    pub(super) fn import_image(&self, reference: &str, files: &[(String, PathBuf)]) -> Result<()> {
+        let files = [images::netfilter_tools()?.as_slice(), files].concat();
+        let directory = self.home.directory("images")?;
+        let archive = images::archive(&self.binaries, &directory, reference, &files, &[])?;
+        let inside = format!("/images/{archive}");
+        for node in &self.nodes {
+            node.exec(&["ctr", "--namespace=k8s.io", "images", "import", &inside])?;
+        }
+        Ok(())
+    }
+
     /// Where everything of this cluster is.
     pub fn directory(&self) -> &Path {
         self.home.disk()
@@ -228,13 +262,14 @@ impl KubeCluster {
     }
 
     /// `kill -9` of the API server. Its store goes on.
-    pub fn kill_api(&mut self) {
-        self.server.kill();
+    pub fn kill_api(&mut self) -> Result<()> {
+        self.server.as_mut().context(RUN_BY_KUBEADM)?.kill();
+        Ok(())
     }
 
     /// Starts it again.
     pub fn restart_api(&mut self) -> Result<Duration> {
-        let took = self.server.start()?;
+        let took = self.server.as_mut().context(RUN_BY_KUBEADM)?.start()?;
         // They may have given up meanwhile.
         if self.parts.iter_mut().any(|part| part.check().is_err()) {
             self.start_parts()?;
@@ -267,8 +302,8 @@ impl KubeCluster {
     /// The last lines of all logs.
     pub fn log_tails(&self) -> String {
         let names = ["kube-apiserver", "kube-controller-manager", "kube-scheduler"];
-        let mut tails: Vec<_> =
-            names.iter().map(|name| tail(&self.server.path(&format!("{name}.log")))).collect();
+        let logs = |server: &Server| names.map(|name| tail(&server.path(&format!("{name}.log"))));
+        let mut tails: Vec<_> = self.server.iter().flat_map(logs).collect();
         tails.extend(self.nodes.iter().map(KubeNode::log_tails));
         tails.join("\n")
     }
@@ -277,7 +312,7 @@ impl KubeCluster {
     pub fn save_logs(&self) -> Result<PathBuf> {
         let logs = self.logs.clone().context("no directory for logs")?;
         let _ = fs::remove_dir_all(&logs);
-        copy_logs(&self.server.path(""), &logs.join("control-plane"))?;
+        copy_logs(&self.control_plane_files()?, &logs.join("control-plane"))?;
         for node in &self.nodes {
             let target = logs.join(node.name());
             copy_logs(&node.file("var/log"), &target)?;

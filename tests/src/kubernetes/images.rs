@@ -1,5 +1,6 @@
 //! Container images without a registry: archives that every node imports.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,50 +13,70 @@ use super::binaries::Binaries;
 
 /// Holds a pod's namespaces.
 pub const PAUSE: &str = "weft.test/pause:1";
-/// busybox and agnhost, for everything else.
+/// busybox and `e2e-server`, for everything else.
 pub const TOOLBOX: &str = "weft.test/toolbox:1";
 
 /// nginx, to be given a configuration.
 pub const NGINX: &str = "weft.test/nginx:1";
 
+const DYNAMIC_LOADER: &str = "/lib64/ld-linux-x86-64.so.2";
+
 /// Writes all archives into `directory`.
 pub fn build(binaries: &Binaries, directory: &Path) -> Result<()> {
-    let pause = [("bin/busybox", binaries.path("busybox"))];
-    archive(directory, "pause", PAUSE, &pause, &["/bin/busybox", "sleep", "2147483647"])?;
-    let toolbox =
-        [("bin/busybox", binaries.path("busybox")), ("agnhost", binaries.path("agnhost"))];
-    archive(directory, "toolbox", TOOLBOX, &toolbox, &["/agnhost"])?;
-    let nginx = binaries.path("nginx");
-    let libraries = libraries(&nginx)?;
-    let mut files = vec![("bin/busybox", binaries.path("busybox")), ("bin/nginx", nginx)];
-    files.extend(libraries.iter().map(|path| (path.trim_start_matches('/'), PathBuf::from(path))));
-    archive(directory, "nginx", NGINX, &files, &["/bin/nginx"])
+    let no_files: [(&str, PathBuf); 0] = [];
+    archive(binaries, directory, PAUSE, &no_files, &["/bin/busybox", "sleep", "2147483647"])?;
+    let toolbox = [("e2e-server", crate::binaries::e2e_server()?)];
+    archive(binaries, directory, TOOLBOX, &toolbox, &["/e2e-server"])?;
+    archive(binaries, directory, NGINX, &[("bin/nginx", binaries.path("nginx"))], &["/bin/nginx"])?;
+    Ok(())
 }
 
-/// The shared libraries that a program loads, and what loads them.
-fn libraries(program: &Path) -> Result<Vec<String>> {
-    let output = Command::new("ldd").arg(program).output().context("cannot run ldd")?;
-    let said = String::from_utf8_lossy(&output.stdout);
-    ensure!(
-        output.status.success() && !said.contains("not found"),
-        "{} lacks a library: {said}{}",
-        program.display(),
-        String::from_utf8_lossy(&output.stderr)
-    );
-    // `NAME => PATH (ADDRESS)`, or `PATH (ADDRESS)`; the kernel's own has no path.
-    let paths =
-        said.lines().filter_map(|line| line.split_whitespace().find(|w| w.starts_with('/')));
-    Ok(paths.map(str::to_owned).collect())
+/// Returns the machine's netfilter tools as files of an image, for kube-proxy and flannel.
+pub(super) fn netfilter_tools() -> Result<Vec<(String, PathBuf)>> {
+    let tools = ["nft", "conntrack", "iptables", "ip6tables"].map(String::from).into_iter();
+    let suffixed = ["iptables", "ip6tables"]
+        .into_iter()
+        .flat_map(|tool| [format!("{tool}-save"), format!("{tool}-restore")]);
+    let mut files: Vec<_> = tools
+        .chain(suffixed)
+        .map(|tool| (format!("bin/{tool}"), Path::new("/usr/sbin").join(tool)))
+        .collect();
+    let extensions = format!("/usr/lib/{}-linux-gnu/xtables", std::env::consts::ARCH);
+    for entry in fs::read_dir(&extensions).with_context(|| format!("cannot read {extensions}"))? {
+        let path = entry?.path();
+        files.push((path.display().to_string(), path));
+    }
+    files.push(("etc/protocols".to_owned(), "/etc/protocols".into()));
+    Ok(files)
 }
 
-/// One image of one layer, in the format of `docker save`.
-fn archive(
+/// Returns the shared libraries that `files` need, and the dynamic loader.
+fn libraries<'a>(files: impl Iterator<Item = &'a PathBuf>) -> Result<BTreeSet<String>> {
+    // The exit status is ignored: ldd fails for static binaries and for data files.
+    let output = Command::new("ldd").args(files).output().context("cannot run ldd")?;
+    let listing = String::from_utf8_lossy(&output.stdout);
+    ensure!(!listing.contains("not found"), "a library is missing: {listing}");
+    // Indented lines are `NAME => PATH (ADDRESS)` or `PATH (ADDRESS)`; the vDSO has no path.
+    let entries = listing.lines().filter(|line| line.starts_with('\t'));
+    let paths = entries.filter_map(|line| line.split_whitespace().find(|w| w.starts_with('/')));
+    // Some Go binaries name the loader as their interpreter, although ldd calls them static.
+    Ok(paths.chain([DYNAMIC_LOADER]).map(str::to_owned).collect())
+}
+
+/// Writes an image with busybox, `files` and their libraries, in the format of `docker save`.
+/// Returns the archive's file name.
+pub(super) fn archive(
+    binaries: &Binaries,
     directory: &Path,
-    name: &str,
     reference: &str,
-    files: &[(&str, PathBuf)],
+    files: &[(impl AsRef<str>, PathBuf)],
     entrypoint: &[&str],
-) -> Result<()> {
+) -> Result<String> {
+    let name = reference.replace(['/', ':'], "-");
+    let mut files: Vec<_> = files.iter().map(|(to, from)| (to.as_ref(), from.clone())).collect();
+    files.push(("bin/busybox", binaries.path("busybox")));
+    let libraries = libraries(files.iter().map(|(_, from)| from))?;
+    files.extend(libraries.iter().map(|path| (path.as_str(), PathBuf::from(path))));
     let work = directory.with_file_name(format!("image-{name}"));
     let root = work.join("root");
     for part in ["bin", "etc", "proc", "sys", "dev", "tmp", "var"] {
@@ -63,8 +84,8 @@ fn archive(
     }
     fs::write(root.join("etc/passwd"), "root:x:0:0:root:/:/bin/sh\n")?;
     fs::write(root.join("etc/group"), "root:x:0:\n")?;
-    for (path, from) in files {
-        let to = root.join(path);
+    for (path, from) in &files {
+        let to = root.join(path.trim_start_matches('/'));
         fs::create_dir_all(to.parent().unwrap_or(&root))?;
         fs::copy(from, to).with_context(|| format!("no {}", from.display()))?;
     }
@@ -94,9 +115,10 @@ fn archive(
     fs::write(work.join("manifest.json"), manifest.to_string())?;
     let done = work.join("image.tar");
     tar(&work, &done, &["manifest.json", "config.json", "layer.tar"])?;
-    fs::rename(done, directory.join(format!("{name}.tar")))?;
+    let file_name = format!("{name}.tar");
+    fs::rename(done, directory.join(&file_name))?;
     fs::remove_dir_all(work)?;
-    Ok(())
+    Ok(file_name)
 }
 
 fn tar(directory: &Path, archive: &Path, parts: &[&str]) -> Result<()> {

@@ -85,10 +85,23 @@ impl Kubectl {
         Ok(said)
     }
 
+    /// Runs the `helm` that lies beside kubectl, with the same identity.
+    pub fn helm(&self, arguments: &[&str]) -> Result<()> {
+        let mut command = self.in_namespace(&self.exe.with_file_name("helm"));
+        let output = command.env("KUBECONFIG", &self.kubeconfig).args(arguments).output()?;
+        let errors = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "helm {}: {errors}", arguments.join(" "));
+        Ok(())
+    }
+
     fn command(&self) -> Command {
-        let Some(netns) = &self.netns else { return Command::new(&self.exe) };
+        self.in_namespace(&self.exe)
+    }
+
+    fn in_namespace(&self, exe: &Path) -> Command {
+        let Some(netns) = &self.netns else { return Command::new(exe) };
         let mut command = Command::new("nsenter");
-        command.arg(format!("--net={}", netns.path().display())).arg(&self.exe);
+        command.arg(format!("--net={}", netns.path().display())).arg(exe);
         command
     }
 

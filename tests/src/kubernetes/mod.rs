@@ -3,7 +3,7 @@
 //! [`ApiServer`] is etcd and kube-apiserver alone, for tests that need just the
 //! API. [`KubeCluster`] adds controllers, and nodes that are namespaces with
 //! their own containerd, kubelet and kube-proxy. What they run is of any version
-//! ([`binaries`]); `tests/kubernetes/build` makes one from Debian's packages, once, into a cache
+//! ([`binaries`]); `tests/kubernetes/build` installs one, once, into a cache
 //! outside the checkout.
 
 pub mod api;

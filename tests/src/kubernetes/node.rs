@@ -40,7 +40,13 @@ pub(crate) struct Spec {
     pub(crate) underlay: Netns,
     pub(crate) bridge: String,
     pub(crate) families: &'static [Family],
-    /// API server, its certificate, and the tokens of kubelet and kube-proxy.
+    /// `None` on a node that kubeadm sets up.
+    pub(crate) credentials: Option<Credentials>,
+}
+
+/// The API server, its certificate, and the tokens of kubelet and kube-proxy.
+#[derive(Debug, Clone)]
+pub(crate) struct Credentials {
     pub(crate) url: String,
     pub(crate) certificate: PathBuf,
     pub(crate) kubelet_token: String,
@@ -91,31 +97,21 @@ impl KubeNode {
         for part in ["etc/cni/net.d", "etc/kubernetes/manifests", "etc/containerd", "opt/cni/bin"] {
             fs::create_dir_all(self.file(part))?;
         }
-        let certificate = etc("kubernetes/ca.crt");
-        fs::copy(&spec.certificate, &certificate)?;
-        let inside = Path::new("/etc/kubernetes/ca.crt");
-        for (name, token) in [("kubelet", &spec.kubelet_token), ("kube-proxy", &spec.proxy_token)] {
-            let file = etc(&format!("kubernetes/{name}.conf"));
-            write_json(&file, &kubeconfig(&spec.url, inside, token))?;
+        if let Some(Credentials { url, certificate, kubelet_token, proxy_token }) =
+            &spec.credentials
+        {
+            fs::copy(certificate, etc("kubernetes/ca.crt"))?;
+            let inside = Path::new("/etc/kubernetes/ca.crt");
+            for (name, token) in [("kubelet", kubelet_token), ("kube-proxy", proxy_token)] {
+                let file = etc(&format!("kubernetes/{name}.conf"));
+                write_json(&file, &kubeconfig(url, inside, token))?;
+            }
+            write_json(&etc("kubernetes/kubelet.json"), &self.kubelet())?;
+            let mut proxy = self.kube_proxy();
+            proxy["hostnameOverride"] = json!(spec.name);
+            proxy["clientConnection"] = json!({"kubeconfig": "/etc/kubernetes/kube-proxy.conf"});
+            write_json(&etc("kubernetes/kube-proxy.json"), &proxy)?;
         }
-        write_json(&etc("kubernetes/kubelet.json"), &self.kubelet())?;
-        write_json(
-            &etc("kubernetes/kube-proxy.json"),
-            &json!({
-                "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
-                "kind": "KubeProxyConfiguration",
-                "mode": spec.proxy,
-                "hostnameOverride": spec.name,
-                "clientConnection": {"kubeconfig": "/etc/kubernetes/kube-proxy.conf"},
-                // These belong to the machine, not to the namespace.
-                "conntrack": {
-                    "maxPerCore": 0,
-                    "min": 0,
-                    "tcpEstablishedTimeout": "0s",
-                    "tcpCloseWaitTimeout": "0s",
-                },
-            }),
-        )?;
         // containerd 2 reads this version as well; the snapshotter only if a runtime is there.
         // Some machines lack CAP_SYS_RESOURCE, without which nothing can have a lower score than
         // its parent.
@@ -144,8 +140,24 @@ impl KubeNode {
         Ok(())
     }
 
+    /// The part of kube-proxy's configuration that all nodes share.
+    pub(super) fn kube_proxy(&self) -> Value {
+        json!({
+            "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
+            "kind": "KubeProxyConfiguration",
+            "mode": self.spec.proxy,
+            // These belong to the machine, not to the namespace.
+            "conntrack": {
+                "maxPerCore": 0,
+                "min": 0,
+                "tcpEstablishedTimeout": "0s",
+                "tcpCloseWaitTimeout": "0s",
+            },
+        })
+    }
+
     /// The kubelet's configuration.
-    fn kubelet(&self) -> Value {
+    pub(super) fn kubelet(&self) -> Value {
         let mut kubelet = json!({
             "apiVersion": "kubelet.config.k8s.io/v1beta1",
             "kind": "KubeletConfiguration",
@@ -204,6 +216,7 @@ impl KubeNode {
             ("NODE", spec.name.clone()),
             ("ADDRESSES", joined(spec.families, |family| self.address(family))),
             ("KUBELET", runtime.to_owned()),
+            ("KUBEADM", if spec.credentials.is_none() { "yes" } else { "no" }.to_owned()),
             ("NETNS", spec.netns.path().display().to_string()),
             ("CGROUP", spec.cgroup.clone()),
             ("DISK", spec.disk.display().to_string()),

@@ -22,12 +22,12 @@ const REQUEST: Duration = Duration::from_secs(5);
 
 static ATTACHED: AtomicUsize = AtomicUsize::new(0);
 
-/// A container that answers HTTP on [`HTTP`]: `/hostname`, `/clientip`, `/echo?msg=`.
+/// A container that answers HTTP on [`HTTP`]: `/hostname` and `/clientip`.
 pub fn server() -> Value {
     json!({
         "name": "server",
         "image": TOOLBOX,
-        "args": ["netexec", format!("--http-port={HTTP}"), "--udp-port=8081"],
+        "args": ["serve", HTTP.to_string(), "8081"],
         "ports": [{"containerPort": HTTP}],
         "readinessProbe": {
             "httpGet": {"path": "/hostname", "port": HTTP},

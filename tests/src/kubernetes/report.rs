@@ -52,27 +52,18 @@ impl Report {
         value
     }
 
-    /// False if only others were asked for.
-    pub fn wants(&self, name: &str) -> bool {
-        self.only.is_empty() || self.only.iter().any(|word| name.contains(word))
-    }
-
-    /// A step that may fail without stopping the others; what fails is tried once more, for
-    /// these are real programs on a machine that others use, too. Returns whether it went
-    /// well at last; steps that were not asked for are left out, and did.
-    pub fn step(&mut self, name: &str, mut work: impl FnMut() -> Result<String>) -> bool {
-        if !self.wants(name) {
-            println!("          left out: {name}");
+    /// Runs a step once; its failure does not stop the following steps. Returns false if it failed.
+    /// A step that `WEFT_E2E_ONLY` excludes is reported as skipped.
+    pub fn step(&mut self, name: &str, work: impl FnOnce() -> Result<String>) -> bool {
+        if !self.only.is_empty() && !self.only.iter().any(|word| name.contains(word)) {
+            println!("           skipped: {name}");
             return true;
         }
         let start = Instant::now();
-        let outcome = work().or_else(|first| {
-            println!("          once more: {name}: {first:#}");
-            work().map(|measured| format!("{measured}; FLAKY, the first try: {first}"))
-        });
-        let fine = outcome.is_ok();
+        let outcome = work();
+        let passed = outcome.is_ok();
         self.add(name, start.elapsed(), outcome.map_err(|error| format!("{error:#}")));
-        fine
+        passed
     }
 
     fn add(&mut self, name: &str, took: Duration, outcome: Result<String, String>) {

@@ -72,7 +72,7 @@ pub(crate) fn without_api(cluster: &mut KubeCluster) -> Result<String> {
     let far = pods.iter().find(|pod| pod.node == "n3").context("no pod on n3")?;
     let far = PodNetns::attach(cluster, far)?;
     let start = Instant::now();
-    cluster.kill_api();
+    cluster.kill_api()?;
     // Whatever comes of it, the steps after this one need the server.
     let meanwhile = during_outage(cluster, &far);
     wait_until("the end of the outage", outage, || Ok(start.elapsed() >= outage))?;

@@ -9,6 +9,7 @@
 mod churn;
 mod disruptions;
 mod ingress;
+mod kubeadm;
 mod membership;
 mod queries;
 mod reach;

@@ -60,11 +60,21 @@ pub(crate) fn udp_within(
 
 /// All of it, by family and kind, tried again until it holds or has had its time.
 pub(crate) fn all(cluster: &KubeCluster) -> Result<String> {
+    verify(cluster, |_| true)
+}
+
+/// Verifies services, including a pod's connection to itself, and host ports. Unlike [`all`], this
+/// also works on nodes that run another network.
+pub(crate) fn services_and_host_ports(cluster: &KubeCluster) -> Result<String> {
+    verify(cluster, |kind| ["ClusterIP", "NodePort", "hostPort"].contains(&kind))
+}
+
+fn verify(cluster: &KubeCluster, is_wanted: fn(&str) -> bool) -> Result<String> {
     let pods = workloads::attach(cluster)?;
     let mut fine = Vec::new();
     let mut errors = Vec::new();
     for family in cluster.families() {
-        let (counts, wrong) = Reach { cluster, pods: &pods, family: *family }.all();
+        let (counts, wrong) = Reach { cluster, pods: &pods, family: *family }.verify(is_wanted);
         fine.push(format!("{family}: {}", counts.join(", ")));
         errors.extend(wrong);
     }
@@ -83,7 +93,7 @@ struct Reach<'a> {
 }
 
 impl Reach<'_> {
-    fn all(&self) -> (Vec<String>, Vec<String>) {
+    fn verify(&self, is_wanted: fn(&str) -> bool) -> (Vec<String>, Vec<String>) {
         let kinds: [(&str, &dyn Fn() -> Result<usize>); 8] = [
             ("pod-pod", &|| self.pod_to_pod()),
             ("ClusterIP", &|| self.cluster_ip()),
@@ -96,7 +106,7 @@ impl Reach<'_> {
         ];
         let mut counts = Vec::new();
         let mut errors = Vec::new();
-        for (kind, work) in kinds {
+        for (kind, work) in kinds.into_iter().filter(|(kind, _)| is_wanted(kind)) {
             let mut count = 0;
             match wait_until(kind, SETTLE, || {
                 count = work()?;

@@ -6,16 +6,16 @@ use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
-use weft_lab::flannel::RANGE;
 use weft_lab::netns::Netns;
 use weft_proto::api::Health;
 use weft_tests::Result;
+use weft_tests::kubernetes::family::joined;
 use weft_tests::kubernetes::kubectl::{list, text};
 use weft_tests::kubernetes::pods::{self, HTTP, PodNetns, http};
 use weft_tests::kubernetes::report::Report;
 use weft_tests::kubernetes::weft::{self, AgentOf, Manifest};
 use weft_tests::kubernetes::{Family, KubeCluster, KubeNode, flannel};
-use weft_tests::stream::Steady;
+use weft_tests::stream::{self, Steady};
 
 use crate::e2e::queries::Queries;
 use crate::e2e::workloads::{self, BULK, Service};
@@ -30,21 +30,18 @@ const OUTSIDE: u16 = 9100;
 #[ignore = "needs Kubernetes: make e2e"]
 fn flannel_is_taken_over() -> Result {
     let mut report = Report::new("weft takes over from flannel, three nodes");
-    if KubeCluster::chosen_families()? != [Family::V4] || !report.wants("flannel") {
-        println!("left out: this test has flannel with IPv4 alone, and where it is asked for");
-        return Ok(());
-    }
     let cluster = report.must("a cluster with flannel", || {
         let cluster = KubeCluster::start(3, &[weft::image()?])?;
-        flannel::install(&cluster)?;
+        let kind = flannel::install(&cluster)?;
         cluster.wait_ready(PATIENCE)?;
         workloads::apply(&cluster)?;
         ported(&cluster)?;
         let pods = workloads::wait(&cluster)?;
         let made_of = cluster.made_of()?;
-        Ok((cluster, format!("{} pods: {made_of}", pods.len() + 1)))
+        Ok((cluster, format!("{} pods, {kind}: {made_of}", pods.len() + 1)))
     })?;
     println!("try it: {}", cluster.kubectl().command_line());
+    report.must("services and host ports before", || verify_ports(&cluster))?;
     let before = lives(&cluster)?;
     let traffic = report.must("connections", || {
         let traffic = Traffic::start(&cluster)?;
@@ -71,18 +68,21 @@ fn flannel_is_taken_over() -> Result {
         Ok(((), format!("all pods are weft's after {:.0} s", took.as_secs_f64())))
     };
     report.must("takeover --all", take_over)?;
+    report.must("services and host ports after the takeover", || verify_ports(&cluster))?;
     report.must("takeover --undo --all", || {
         kubectl.weft(&["takeover", "--undo", "--all"])?;
         let ports = bridged(&cluster)?;
         ensure!(ports.iter().all(|count| *count > 0), "pods are not back: {ports:?}");
         Ok(((), format!("devices on the bridges: {ports:?}")))
     })?;
+    report.must("services and host ports after the undo", || verify_ports(&cluster))?;
     report.must("takeover --all, with a policy", || {
         let pods = workloads::attach(&cluster)?;
         kubectl.apply(&[policy()])?;
         let ((), took) = take_over()?;
         // At once: whoever has run the command counts on it.
-        let refused = refused(&pods)?;
+        let refused = cluster.families().iter().map(|family| refused(&pods, *family));
+        let refused = refused.sum::<Result<usize>>()?;
         kubectl.delete(&["networkpolicy", "single"])?;
         weft::wait_counted(&cluster, PATIENCE)?;
         for node in cluster.nodes() {
@@ -90,11 +90,12 @@ fn flannel_is_taken_over() -> Result {
             ensure!(status.health == Health::Ok, "{}: {:?}", node.name(), status.conditions);
         }
         same(&before, &cluster)?;
-        Ok(((), format!("{took}; {refused} pods are refused, the others not")))
+        Ok(((), format!("{took}; {refused} connections are denied, the others not")))
     })?;
     report.step("reachability", || reach::all(&cluster));
     report.step("new pods", || new_pods(&cluster));
     report.must("takeover --finish --all", || {
+        flannel::uninstall(&cluster)?;
         kubectl.weft(&["takeover", "--finish", "--all"])?;
         cluster.nodes().iter().try_for_each(nothing_left)?;
         weft::wait_ready(&cluster, PATIENCE)?;
@@ -102,8 +103,32 @@ fn flannel_is_taken_over() -> Result {
         Ok(((), "devices, routes, rules and files are gone".to_owned()))
     })?;
     report.step("reachability without flannel", || reach::all(&cluster));
+    report.step("the tunnel uses flannel's interface", || verify_uplink(&cluster));
     report.must("the connections", || Ok(((), traffic.stop()?)))?;
     report.finish()
+}
+
+fn verify_ports(cluster: &KubeCluster) -> Result<((), String)> {
+    Ok(((), reach::services_and_host_ports(cluster)?))
+}
+
+/// Verifies with packet counters that a transfer between nodes crosses the second interface.
+fn verify_uplink(cluster: &KubeCluster) -> Result<String> {
+    const BYTES: usize = 8 << 20;
+    let pods = workloads::attach(cluster)?;
+    let to = pods.first().context("no pod")?;
+    let from = pods.iter().find(|it| it.pod.node != to.pod.node).context("no pod elsewhere")?;
+    let counter = format!("/sys/class/net/{}/statistics/tx_bytes", flannel::UPLINK);
+    let sent = || -> Result<usize> {
+        Ok(cluster.node_named(&from.pod.node)?.exec(&["cat", &counter])?.trim().parse()?)
+    };
+    for family in cluster.families() {
+        let before = sent()?;
+        stream::bulk_in(from, to, to.pod.at(*family, BULK)?, None, BYTES)?;
+        let counted = sent()? - before;
+        ensure!(counted >= BYTES, "{family}: only {counted} bytes left by {}", flannel::UPLINK);
+    }
+    Ok(format!("{} MiB of each family left by {}", BYTES >> 20, flannel::UPLINK))
 }
 
 /// A pod with a host port that a test can listen behind.
@@ -122,8 +147,11 @@ fn ported(cluster: &KubeCluster) -> Result {
 /// Installs weft, which is to wait.
 fn install(cluster: &KubeCluster) -> Result {
     let kubectl = cluster.kubectl();
-    let manifest = Manifest::load(kubectl)?.env("IPALLOC_RANGE", RANGE)?;
-    manifest.env("TAKEOVER", "wait")?.apply(kubectl)?;
+    Manifest::load(kubectl)?
+        .env("IPALLOC_RANGE", &joined(cluster.families(), flannel::pod_cidr))?
+        .env("UPLINK", flannel::UPLINK)?
+        .env("TAKEOVER", "wait")?
+        .apply(kubectl)?;
     kubectl.wait("the rollout", PATIENCE, || disruptions::rolled_out(cluster)).map(drop)
 }
 
@@ -156,7 +184,7 @@ fn same(before: &BTreeMap<String, String>, cluster: &KubeCluster) -> Result {
 
 /// Connections and queries that last from flannel's last minutes to weft's first.
 struct Traffic {
-    flows: Vec<(&'static str, Steady)>,
+    flows: Vec<(String, Steady)>,
     queries: Queries,
     // Names of the namespaces in use.
     _pods: Vec<PodNetns>,
@@ -172,30 +200,36 @@ impl Traffic {
             found.with_context(|| format!("no pod {app} on {node}"))
         };
         let (to, near, far) = (on("n2", "ported")?, on("n2", "web-")?, on("n1", "web-")?);
-        let at = to.pod.at(Family::V4, BULK)?;
-        let service = Service::of(cluster, "ported")?;
-        let node =
-            |number: usize, port| SocketAddr::new(cluster.node(number).address(Family::V4), port);
-        let outside = cluster.outside();
-        let cluster_ip = service.at(Family::V4, BULK)?;
-        let ways: [(&str, &Netns, SocketAddr); 8] = [
-            ("on one node", near, at),
-            ("from another node", far, at),
-            ("by cluster IP, on one node", near, cluster_ip),
-            ("by cluster IP, from another node", far, cluster_ip),
-            ("by the port of its node", outside, node(2, service.node_port()?)),
-            ("by the port of another node", outside, node(3, service.node_port()?)),
-            ("by its host port", outside, node(2, PORTED)),
-            ("from its own node", cluster.node(2).netns(), at),
-        ];
         let mut flows = Vec::new();
-        for (what, from, via) in ways {
-            let flow = Steady::start_via(from, to, at, via);
-            flows.push((what, flow.with_context(|| what.to_owned())?));
+        for &family in cluster.families() {
+            let at = to.pod.at(family, BULK)?;
+            let service = Service::of(cluster, "ported")?;
+            let node =
+                |number: usize, port| SocketAddr::new(cluster.node(number).address(family), port);
+            let outside = cluster.outside();
+            let cluster_ip = service.at(family, BULK)?;
+            let ways: [(&str, &Netns, SocketAddr); 8] = [
+                ("on one node", near, at),
+                ("from another node", far, at),
+                ("by cluster IP, on one node", near, cluster_ip),
+                ("by cluster IP, from another node", far, cluster_ip),
+                ("by the port of its node", outside, node(2, service.node_port()?)),
+                ("by the port of another node", outside, node(3, service.node_port()?)),
+                ("by its host port", outside, node(2, PORTED)),
+                ("from its own node", cluster.node(2).netns(), at),
+            ];
+            for (what, from, via) in ways {
+                let flow = Steady::start_via(from, to, at, via);
+                let what = format!("{what} ({family})");
+                flows.push((what.clone(), flow.context(what)?));
+            }
+            let server = SocketAddr::new(family.control_plane(), OUTSIDE);
+            flows.push((
+                format!("to the outside ({family})"),
+                Steady::start_in(far, outside, server)?,
+            ));
         }
-        let server = SocketAddr::new(Family::V4.control_plane(), OUTSIDE);
-        flows.push(("to the outside", Steady::start_in(far, outside, server)?));
-        let dns = Service::of(cluster, "web")?.at(Family::V4, 53)?;
+        let dns = Service::of(cluster, "web")?.at(cluster.families()[0], 53)?;
         let queries = Queries::start(far, dns);
         Ok(Self { flows, queries, _pods: pods })
     }
@@ -227,9 +261,9 @@ fn policy() -> Value {
 }
 
 /// How many pods that policy refuses; an error unless these are all that it should.
-fn refused(pods: &[PodNetns]) -> Result<usize> {
+fn refused(pods: &[PodNetns], family: Family) -> Result<usize> {
     let to = pods.iter().find(|it| it.pod.name.starts_with("single-")).context("no `single`")?;
-    let at = to.pod.at(Family::V4, HTTP)?;
+    let at = to.pod.at(family, HTTP)?;
     let mut refused = 0;
     for from in pods.iter().filter(|it| it.pod.name != to.pod.name) {
         let (allowed, answer) = (from.pod.name.starts_with("peer-"), http(from, at, "/hostname"));
@@ -239,7 +273,7 @@ fn refused(pods: &[PodNetns]) -> Result<usize> {
     Ok(refused)
 }
 
-/// They reach the old ones, and are reached by them.
+/// New pods pass through the chained plugin, reach the old pods, and are reached by them.
 fn new_pods(cluster: &KubeCluster) -> Result<String> {
     let set = pods::workload("DaemonSet", "new", None, &pods::spec(&pods::server()));
     cluster.kubectl().apply(&[set])?;
@@ -249,9 +283,14 @@ fn new_pods(cluster: &KubeCluster) -> Result<String> {
         workloads::attach(cluster)?.iter().flat_map(|a| new.iter().map(move |b| (a, b)))
     {
         let inside = PodNetns::attach(cluster, new)?;
-        http(old, new.at(Family::V4, HTTP)?, "/hostname")?;
-        http(&inside, old.pod.at(Family::V4, HTTP)?, "/hostname")?;
-        count += 2;
+        let (name, expected) = flannel::TUNED_SYSCTL;
+        let value = inside.exec(&["sysctl", "-n", name])?;
+        ensure!(value.trim() == expected, "the chained plugin did not run for {}", new.name);
+        for family in cluster.families() {
+            http(old, new.at(*family, HTTP)?, "/hostname")?;
+            http(&inside, old.pod.at(*family, HTTP)?, "/hostname")?;
+            count += 2;
+        }
     }
     cluster.kubectl().delete(&["daemonset", "new"])?;
     pods::wait_gone(cluster, "app=new", PATIENCE)?;
@@ -260,7 +299,8 @@ fn new_pods(cluster: &KubeCluster) -> Result<String> {
 
 /// But for the empty chains that the plugin `portmap` shares among networks.
 fn nothing_left(node: &KubeNode) -> Result {
-    let look = "ip -brief link; ls /etc/cni/net.d /var/lib/cni/*; ip route; iptables-save";
+    let look = "ip -brief link; ls /etc/cni/net.d /var/lib/cni/*; ip route; ip -6 route; \
+                iptables-save; ip6tables-save";
     let said = node.exec(&["sh", "-c", look])?;
     let words = ["cni0", "cbr0", "flannel", "FLANNEL", "CNI-DN-"];
     let left: Vec<&str> =

@@ -43,7 +43,7 @@ pub(crate) fn apply(cluster: &KubeCluster) -> Result {
     let mut host = pods::spec(&json!({
         "name": "server",
         "image": TOOLBOX,
-        "args": ["netexec", format!("--http-port={HOST_HTTP}"), "--udp-port=8091"],
+        "args": ["serve", HOST_HTTP.to_string(), "8091"],
     }));
     host["hostNetwork"] = json!(true);
     cluster
