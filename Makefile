@@ -4,9 +4,10 @@
 #                                 build: the tools for tests and benchmarks as well
 #   make test                     everything, real packets included (root or sudo);
 #                                 ARGS="faults:: chaos::": what has one of these in its name
-#   make e2e [SHORT=1]            the manifest on a real Kubernetes (root or sudo); SHORT: briefly
-#   make e2e KUBERNETES=DIR       on the Kubernetes whose programs are in DIR, instead of 1.20;
-#                                 PROXY=nftables: mode of kube-proxy; FAMILY=dual or 6: with IPv6
+#   make e2e [SHORT=1]            the manifest on Kubernetes 1.34 (root or sudo); SHORT: briefly
+#   make e2e KUBERNETES=1.20      on the oldest supported version; KUBERNETES=DIR: on the binaries in
+#                                 DIR; PROXY=iptables: kube-proxy's mode; FAMILY=4 or 6: single stack
+#   make release-check [ARGS="upgrade msrv"]   the checks that are too slow for .ci/run; hours
 #   make bench                    both of these, one after the other:
 #   make bench-attach             ADD and DEL against the kernel and the reference plugins
 #   make bench-datapath           packets between pods, against other ways to wire two nodes
@@ -20,6 +21,7 @@
 #                                 LONG=1: built for speed first
 #   make sim-mutants              broken on purpose: does the simulator notice?
 #   make test-encryption          packets through WireGuard, on Debian's kernel in a virtual machine
+#   make test-kernels             data plane tests on Linux 5.10 and 6.1, in a virtual machine
 #   make test-cards               the fast path over emulated network cards, with their real drivers
 #   make test-arm64               the same programs on an emulated Raspberry Pi
 #   make test-upgrade [FROM=v0.1.0]   the version before beside this one; FROM: revision or directory
@@ -51,6 +53,10 @@ export WEFT_BIN_DIR := $(CURDIR)/$(BIN)
 # the time.
 LAB := $(if $(wildcard target/$(TRIPLE)/release/agent),programs,lab-programs)
 export WEFT_CACHE ?= $(HOME)/.cache/weft
+# Everything that tests run has overflow checks. Images and benchmarks are built without them.
+export CARGO_PROFILE_RELEASE_OVERFLOW_CHECKS ?= true
+image push release: CARGO_PROFILE_RELEASE_OVERFLOW_CHECKS := false
+bench-%: CARGO_PROFILE_RELEASE_OVERFLOW_CHECKS := false
 # The same words everywhere, so that all is built once.
 CARGO_TEST := cargo test --release --locked --workspace
 
@@ -63,7 +69,7 @@ export CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER := sudo -E
 endif
 
 .PHONY: programs build lab lab-programs test sim sim-mutants e2e kubernetes bench fuzz image release version fmt lint scripts deny advisories verify clean-lab test-arm64 test-cards test-encryption test-upgrade upgrade-fixture
-.PHONY: pictures bench-ui
+.PHONY: pictures bench-ui release-check test-kernels build-tests
 
 # With --workspace, the crates have the same features as in `build`, and none is built twice.
 programs: PROFILE := release
@@ -81,7 +87,10 @@ programs lab-programs:
 
 build: programs
 	cargo build --release --locked --workspace --bins
-	@cd target/$(TRIPLE)/release && ln -f agent bench weft-image $(CURDIR)/$(BIN)
+	@cd target/$(TRIPLE)/release && ln -f agent bench e2e-server weft-image $(CURDIR)/$(BIN)
+
+build-tests: build
+	$(CARGO_TEST) --no-run
 
 lab:
 	@bash tests/setup.sh lab
@@ -93,25 +102,31 @@ lab:
 test:
 	@bash tests/setup.sh test
 	@$(MAKE) --no-print-directory build
-	@if cargo nextest --version >/dev/null 2>&1; then \
-	    set -x; cargo nextest run --release --locked --workspace -- $(ARGS); \
+	@skip=$$(bash tests/unsupported) && if cargo nextest --version >/dev/null 2>&1; then \
+	    set -x; cargo nextest run --release --locked --workspace -- $(ARGS) $$skip; \
 	else \
-	    set -x; bash tests/run.sh '$(CARGO_TEST)' $(ARGS); \
+	    set -x; bash tests/run.sh '$(CARGO_TEST)' $(ARGS) $$skip; \
 	fi
 
 test-encryption: IN_VM := encryption:: nat::with_encryption
 test-cards: IN_VM := fast_path::cards
 test-cards: export VM_KERNEL ?= linux-image-6.12-amd64
 test-cards: export VM_CARDS ?= virtio-net-pci e1000 e1000e vmxnet3
+test-kernels: IN_VM := datapath:: dual_stack:: services:: fast_path:: policy::cases takeover::
+test-kernels: IGNORED :=
+test-kernels: SUITES := bullseye bookworm
+IGNORED := --ignored
 # The kernel of this machine may lack WireGuard. ARGS=in_the_clear: what has this in its name.
-test-encryption test-cards:
+test-encryption test-cards test-kernels:
 	@bash tests/setup.sh test
 	@bash tests/setup.sh vm
 	@$(MAKE) --no-print-directory build
 	@program=$$($(CARGO_TEST) --test system --no-run --message-format=json-render-diagnostics | \
 	        sed -n '/"kind":\["test"\]/s/.*"executable":"\([^"]*\)".*/\1/p') && \
-	    [ -n "$$program" ] && set -x && bash tests/vm/run.sh "$$program" \
-	    $(or $(ARGS),$(IN_VM)) --ignored --nocapture --test-threads 1
+	    [ -n "$$program" ] && for suite in $(or $(SUITES),""); do \
+	        VM_SUITE=$$suite bash tests/vm/run.sh bash -xc '"$$@" $$(bash tests/unsupported)' - \
+	            "$$program" $(or $(ARGS),$(IN_VM)) $(IGNORED) --nocapture --test-threads 1 || exit; \
+	    done
 
 # ARGS: options of `agent lab`.
 test-arm64: ARM64 := target/aarch64-unknown-linux-gnu/release
@@ -162,23 +177,23 @@ sim-mutants:
 	@bash tests/setup.sh build
 	bash tests/mutants/run.sh $(ARGS)
 
-# Kubernetes is built from Debian's source once, into WEFT_CACHE; with KUBERNETES, only what that
-# directory lacks.
+# Kubernetes is installed once, into WEFT_CACHE; with KUBERNETES=DIR, only what that directory lacks.
 # E2E=e2e_harness: only whether Kubernetes itself works here, with the reference plugins.
-e2e kubernetes: export WEFT_KUBERNETES = $(abspath $(KUBERNETES))
+e2e kubernetes: export WEFT_KUBERNETES = $(or $(filter 1.20 1.34,$(KUBERNETES)),$(abspath $(KUBERNETES)))
 e2e: export WEFT_E2E_PROXY = $(PROXY)
 e2e: export WEFT_E2E_FAMILY = $(FAMILY)
-e2e: E2E ?= e2e
+# The kubeadm tests need a current Kubernetes.
+e2e: E2E ?= e2e $(if $(filter 1.20,$(KUBERNETES)),--skip e2e::kubeadm)
 e2e:
 	@bash tests/kubernetes/check "$(KUBERNETES)" "$(PROXY)" "$(FAMILY)"
-	@$(MAKE) --no-print-directory build
 	@bash tests/kubernetes/build
+	@$(MAKE) --no-print-directory build
 	$(BIN)/weft-image --bin-dir $(BIN) --out-dir target/image-e2e
 	WEFT_IMAGE=$(CURDIR)/target/image-e2e/weft-docker.tar WEFT_E2E_SHORT=$(SHORT) \
 	    $(CARGO_TEST) --test system -- \
 	    $(E2E) --ignored --nocapture --test-threads 1 $(ARGS)
 
-# What `e2e` needs of it: .ci/run has that built before.
+# Installs what `e2e` needs.
 kubernetes:
 	@bash tests/kubernetes/build
 
@@ -222,6 +237,9 @@ push:
 release:
 	@bash tests/setup.sh release
 	@IMAGE="$(IMAGE)" ARCH="$(ARCH)" bash deploy/release/build.sh
+
+release-check:
+	@bash tests/release-check $(ARGS)
 
 version:
 	@bash deploy/release/version $(NEW)

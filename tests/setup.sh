@@ -62,7 +62,7 @@ if [ "$what" = test ]; then
     need tcpdump tcpdump
     need ethtool ethtool
     need podman podman
-    # For .ci/run: cargo-deny gets the known faults of dependencies with git.
+    # For .ci/run.
     need make make
     need crun crun
     need util-linux nsenter unshare setpriv

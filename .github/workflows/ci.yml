@@ -24,6 +24,13 @@ jobs:
           persist-credentials: false
           # Upgrades are tested from an earlier version.
           fetch-depth: 0
+      # Kubernetes for the end-to-end tests comes from conda-forge.
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+        with:
+          init-shell: none
+          generate-run-shell: false
       - run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           bash .ci/run
+      # A separate step: a new advisory can fail it although the change is correct.
+      - run: make advisories

@@ -12,6 +12,31 @@ defaults:
 
 # Actions are pinned to commits: a tag can be moved to other code, which could sign as this workflow.
 jobs:
+  check:
+    runs-on: ubuntu-24.04
+    container:
+      image: rust:1.95.0-bookworm
+      options: --privileged
+    timeout-minutes: 360
+    permissions:
+      contents: read
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+          # Upgrades are tested from earlier commits.
+          fetch-depth: 0
+      # Kubernetes for the end-to-end tests comes from conda-forge.
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+        with:
+          init-shell: none
+          generate-run-shell: false
+      - run: |
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+          bash .ci/run
+          make advisories
+          make release-check
+
   build:
     runs-on: ubuntu-24.04
     # Whoever builds the commit in this image gets the same bytes.
@@ -48,7 +73,7 @@ jobs:
 
   # Has the rights to publish, and runs nothing of the repository.
   publish:
-    needs: build
+    needs: [check, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:

@@ -3,6 +3,7 @@
 # may lack:
 #   tests/vm/run.sh COMMAND...    VM_MEMORY=2G, VM_ARCH=arm64, VM_CLOCK=instructions
 #   VM_KERNEL=linux-image-6.12-amd64   another of Debian's kernels, by its meta package
+#   VM_SUITE=bullseye                  the kernel of another Debian release, here Linux 5.10
 #   VM_CARDS="e1000e vmxnet3"          two network cards of each of QEMU's models, with a cable between
 # The command runs as root in a virtual machine that has this machine's files, environment and
 # directory; on arm64 those of Debian instead, and of this machine the checkout alone. What it
@@ -18,6 +19,7 @@ checkout=$(cd "$here/../.." && pwd)
 cache=${WEFT_CACHE:-$HOME/.cache/weft}
 logs=$checkout/target/weft-logs
 arch=${VM_ARCH:-amd64}
+suite=${VM_SUITE:-}
 meta=${VM_KERNEL:-linux-image-amd64}
 
 die() {
@@ -62,18 +64,29 @@ get_arm64() {
 }
 
 get_kernel() {
-    local package
-    package=$(apt-cache depends "$meta" | sed -n 's/.*Depends: \(linux-image-[0-9]\)/\1/p') ||
-        die "there is no package $meta: this needs Debian on x86_64; there, run \`apt-get update\`"
+    local package apt=()
     mkdir -p "${kernel%/*}"
     new=$(mktemp -d "$kernel.XXXXXX")
     trap 'rm -rf "$new"' EXIT
-    (cd "$new" && apt-get -q download "$package" >log 2>&1) || {
+    if [ -n "$suite" ]; then
+        # That release's package lists, from this machine's mirror, without touching its own lists.
+        mkdir -p "$new/apt/lists/partial"
+        apt-get indextargets --format '$(LABEL) $(REPO_URI)' 'Created-By: Packages' |
+            awk -v suite="$suite" '$1 == "Debian" && !seen++ { print "deb", $2, suite, "main" }' \
+                >"$new/apt/sources.list"
+        apt=(-o "Dir::Etc::sourcelist=$new/apt/sources.list" -o Dir::Etc::sourceparts=-
+            -o "Dir::State::lists=$new/apt/lists" -o "Dir::Cache=$new/apt"
+            -o "APT::Sandbox::User=$(id -un)")
+        apt-get "${apt[@]}" -qq update || die "cannot fetch the package lists of $suite"
+    fi
+    package=$(apt-cache "${apt[@]}" depends "$meta" | sed -n 's/.*Depends: \(linux-image-[0-9]\)/\1/p') ||
+        die "there is no package $meta: this needs Debian on x86_64; there, run \`apt-get update\`"
+    (cd "$new" && apt-get "${apt[@]}" -q download "$package" >log 2>&1) || {
         cat "$new/log" >&2
         die "cannot download $package: run \`apt-get update\`, and try again"
     }
     dpkg-deb -x "$new"/*.deb "$new"
-    rm "$new"/*.deb "$new/log"
+    rm -rf "$new"/*.deb "$new/log" "$new/apt"
     # Later releases have no /lib of their own.
     [ -e "$new/lib" ] || ln -s usr/lib "$new/lib"
     depmod -b "$new" "${package#linux-image-}"
@@ -85,7 +98,7 @@ get_kernel() {
 PATH=$PATH:/usr/sbin:/sbin
 case $arch in
 amd64)
-    kernel=$cache/${VM_KERNEL:-linux}
+    kernel=$cache/${VM_KERNEL:-linux}${suite:+-$suite}
     files=/ modules=$kernel/lib/modules outside=
     busybox=$(command -v busybox) console=ttyS0
     qemu=(qemu-system-x86_64 -machine q35 -cpu max)

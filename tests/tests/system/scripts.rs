@@ -34,7 +34,6 @@ impl Machine {
             .current_dir(&*self.0)
             .env("PATH", env::join_paths(path)?)
             .env("HOME", &*self.0)
-            .env_remove("CI_MINUTES")
             .stdin(Stdio::null())
             .output()?;
         let said = String::from_utf8_lossy(&output.stderr);
@@ -130,10 +129,11 @@ fn what_a_kubernetes_cannot_do_is_refused_before_anything_is_built() -> Result {
         let ran = machine.run("tests/kubernetes/check", &[directory, proxy, family]);
         ran.map_or_else(|error| error.to_string(), |_| String::new())
     };
-    ensure!(refused(".", "iptables", "dual").is_empty() && refused("", "", "").is_empty());
+    ensure!(refused(".", "iptables", "dual").is_empty() && refused("1.20", "", "").is_empty());
+    ensure!(refused("", "nftables", "dual").is_empty());
     for (asked, word) in [
         ((".", "nftables", "4"), "1.31 or later, and this kube-proxy is 1.30"),
-        (("", "", "dual"), "1.21 or later, and this kube-apiserver is 1.20"),
+        (("1.20", "", "dual"), "1.21 or later, and this kube-apiserver is 1.20"),
         ((".", "ipvs", ""), "not ipvs"),
         ((".", "", "5"), "not 5"),
         (("elsewhere", "", ""), "no kube-apiserver in KUBERNETES=elsewhere"),
@@ -145,44 +145,68 @@ fn what_a_kubernetes_cannot_do_is_refused_before_anything_is_built() -> Result {
 }
 
 #[test]
-fn a_change_is_judged_without_the_newest_compiler_and_without_advisories() -> Result {
-    // cargo-deny is not there, and its newest version cannot be built.
+fn ci_runs_every_step_and_fails_if_any_step_fails() -> Result {
+    // cargo-deny is not installed, and its newest version cannot be built.
     let cargo = ("cargo", "case \"$*\" in 'deny --version' | *' cargo-deny') exit 1 ;; esac");
-    let machine = Machine::new(&[cargo, ("make", "[ \"$*\" != advisories ]")])?;
+    let machine = Machine::new(&[cargo, ("make", "")])?;
     machine.run(".ci/run", &[])?;
-    let e2e = ["make e2e E2E=e2e::refusals e2e::the_manifest", "make e2e E2E=e2e::takeover"];
-    for call in ["cargo-deny@", "make deny", "make advisories", "make test"].iter().chain(&e2e) {
-        ensure!(machine.calls(call)? == 1, "{call}");
+    ensure!(machine.calls("cargo-deny@")? == 1);
+    for target in ["lint", "scripts", "deny", "kubernetes", "test", "sim", "e2e"] {
+        ensure!(machine.calls(&format!("make {target}"))? == 1, "{target}");
+        // 124 is the exit status of a timeout.
+        let make = format!("[ \"$1\" != {target} ] || exit 124");
+        let failing = Machine::new(&[cargo, ("make", &make)])?;
+        ensure!(failing.run(".ci/run", &[]).is_err(), "a failure of {target} is ignored");
+        ensure!(failing.calls(&format!("make {target}"))? == 1, "{target} is retried");
     }
-    let machine = Machine::new(&[cargo, ("make", "[ \"$*\" != deny ]")])?;
-    ensure!(machine.run(".ci/run", &[]).is_err(), "a licence that is not allowed");
-    ensure!(machine.calls("make test")? == 0, "it ends there");
     Ok(())
 }
 
 #[test]
-fn only_tests_of_the_whole_system_are_run_once_more() -> Result {
-    let list = "failures:\n    a::b\n    c::d\n\ntest result: FAILED. 7 passed; 2 failed; …";
-    let (system, agent) = ("\n    `-p weft-tests --test system`", "\n    `-p weft-agent --lib`");
-    for (name, said, again, tries) in [
-        ("flaky", format!("{list}\nerror: 1 target failed:{system}"), "exit 0", 2),
-        ("broken", format!("{list}\nerror: 1 target failed:{system}"), "exit 101", 1),
-        ("agent", format!("{list}\nerror: 1 target failed:{agent}"), "exit 0", 0),
-        ("both", format!("{list}\nerror: 2 targets failed:{agent}{system}"), "exit 0", 0),
-        ("crashed", format!("error: 1 target failed:{system}"), "exit 0", 0),
-        ("unbuilt", "error: could not compile `weft-agent`".to_owned(), "exit 0", 0),
-    ] {
-        let cargo = format!(
-            "case \"$*\" in *--exact*) {again} ;; esac\n\
-             cat <<'END'\n{said}\nEND\nexit 101"
-        );
-        let machine = Machine::new(&[("cargo", cargo.as_str())])?;
-        ensure!(machine.run("tests/run.sh", &["cargo test"]).is_ok() == (tries == 2), "{name}");
-        ensure!(machine.calls("cargo test --test system -- --exact")? == tries, "{name}");
+fn the_release_check_runs_all_checks_and_fails_if_one_fails() -> Result {
+    let checks = ["upgrade", "mutants", "release"];
+    let machine = Machine::new(&[("make", "")])?;
+    machine.run("tests/release-check", &checks)?;
+    for from in ["448c736", "9cd0f8e6"] {
+        ensure!(machine.calls(&format!("make test-upgrade FROM={from}"))? == 1, "{from}");
     }
+    // The first of the two upgrades fails.
+    let machine = Machine::new(&[("make", "case $* in *448c736*) exit 2 ;; esac")])?;
+    ensure!(machine.run("tests/release-check", &checks).is_err(), "a failure is ignored");
+    ensure!(machine.calls("make release")? == 1, "the remaining checks did not run");
+    let machine = Machine::new(&[("make", ""), ("cargo", "")])?;
+    ensure!(machine.run("tests/release-check", &["release", "typo"]).is_err());
+    ensure!(machine.calls("make").is_err(), "a check ran despite an unknown name");
+    Ok(())
+}
+
+#[test]
+fn a_failed_test_is_not_retried() -> Result {
+    let output = "failures:\n    a::b\n\ntest result: FAILED. 7 passed; 1 failed;\n\
+                  error: 1 target failed:\n    `-p weft-tests --test system`";
+    let cargo = format!("cat <<'END'\n{output}\nEND\nexit 101");
+    let machine = Machine::new(&[("cargo", cargo.as_str())])?;
+    ensure!(machine.run("tests/run.sh", &["cargo test"]).is_err());
+    ensure!(machine.calls("cargo test")? == 1);
     // All tests of a program share one process, and its open files.
     let limits = ("cargo", "[ $(ulimit -Sn) = $(ulimit -Hn) ]");
     Machine::new(&[limits])?.run("tests/run.sh", &["cargo test"]).map(drop)
+}
+
+#[test]
+fn only_tests_that_the_kernel_cannot_run_are_skipped() -> Result {
+    for (release, legacy_status, expected) in [
+        ("6.12.9-amd64", 0, ""),
+        ("6.6.0", 0, ""),
+        ("6.1.0-50-amd64", 0, "--skip fast_path::underlay::"),
+        ("7.0.1", 1, "--skip iptables_legacy"),
+    ] {
+        let (uname, unshare) = (format!("echo {release}"), format!("exit {legacy_status}"));
+        let machine = Machine::new(&[("uname", &uname), ("unshare", &unshare)])?;
+        let options = machine.run("tests/unsupported", &[])?;
+        ensure!(options.trim() == expected, "{release}: {options}");
+    }
+    Ok(())
 }
 
 #[test]

@@ -309,10 +309,7 @@ fn harmless_chains_are_not_mentioned() {
 fn a_drop_of_iptables_legacy_is_told() {
     let ns = node("fwd");
     // All namespaces have one lock for these programs: `-w` waits for it.
-    if !ns.try_sh("iptables-legacy -w -S && ip6tables-legacy -w -S").0 {
-        eprintln!("NOT TESTED: no iptables-legacy here, or not in this kernel");
-        return;
-    }
+    ns.sh("iptables-legacy -w -S && ip6tables-legacy -w -S");
     let handle = start(&ns);
     look(&ns);
     eventually("quiet", || handle.status().in_sync);
@@ -333,14 +330,17 @@ fn a_drop_of_iptables_legacy_is_told() {
 
 #[test]
 fn rules_that_another_network_has_left_are_told() {
+    leftover_rules_are_reported(&["iptables-nft"]);
+}
+
+#[test]
+fn leftover_rules_of_iptables_legacy_are_reported() {
+    leftover_rules_are_reported(&["iptables-nft", "iptables-legacy -w"]);
+}
+
+fn leftover_rules_are_reported(tools: &[&str]) {
     let ns = node("left");
-    let mut tools = vec!["iptables-nft"];
-    if ns.try_sh("iptables-legacy -w -t nat -S").0 {
-        tools.push("iptables-legacy -w");
-    } else {
-        eprintln!("NOT TESTED: no iptables-legacy here, or not in this kernel");
-    }
-    for tool in &tools {
+    for tool in tools {
         ns.sh(&format!(
             "{tool} -t nat -N FLANNEL-POSTRTG && {tool} -t nat -N WEAVE &&
              {tool} -t nat -A FLANNEL-POSTRTG -s 10.32.0.0/12 ! -d 224.0.0.0/4 -j MASQUERADE &&
@@ -352,7 +352,7 @@ fn rules_that_another_network_has_left_are_told() {
     let told = || told_as(&Reason::OtherNetwork, &handle);
     // Nothing of ours is in the other chain.
     eventually("told", || told().len() == 2 * tools.len());
-    for tool in &tools {
+    for tool in tools {
         ns.sh(&format!("{tool} -t nat -F FLANNEL-POSTRTG && {tool} -F KUBE-ROUTER-FORWARD"));
     }
     look(&ns);
