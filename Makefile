@@ -11,6 +11,7 @@
 #   make bench                    both of these, one after the other:
 #   make bench-attach             ADD and DEL against the kernel and the reference plugins
 #   make bench-datapath           packets between pods, against other ways to wire two nodes
+#   make bench-detach             DEL of a pod that has had traffic, with and without an API server
 #   make bench-check [RENEW=1]    has anything become slower than the baseline?
 #   make bench-ui                 what the page and the list of flows cost
 #   make bench-policy             what 10,000 policies over 10,000 pods cost

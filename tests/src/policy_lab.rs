@@ -231,8 +231,14 @@ impl PolicyLab {
 
     /// DEL of a sandbox.
     pub fn detach(&self, namespace: &str, name: &str, pod: &LabPod) -> Result {
-        self.call("DEL", pod.node, &pod.plan, namespace, name, &pod.uid)?.ok("DEL")?;
-        Netns::named(&pod.plan.netns).delete()
+        self.timed_detach(namespace, name, pod).map(drop)
+    }
+
+    /// Like [`Self::detach`]; returns how long the plugin ran.
+    pub fn timed_detach(&self, namespace: &str, name: &str, pod: &LabPod) -> Result<Duration> {
+        let answer = self.call("DEL", pod.node, &pod.plan, namespace, name, &pod.uid)?.ok("DEL")?;
+        Netns::named(&pod.plan.netns).delete()?;
+        Ok(answer.took)
     }
 
     /// DEL, and the object goes.

@@ -7,6 +7,7 @@ mod attach;
 mod check;
 mod compile;
 mod datapath;
+mod detach;
 mod hot_paths;
 mod packets;
 mod scale;
@@ -16,11 +17,12 @@ use std::process::ExitCode;
 use anyhow::{Result, bail};
 
 const USAGE: &str =
-    "usage: bench attach|check|compile|datapath|hot-path|meshes|packets|scale [ARGUMENT]...
+    "usage: bench attach|check|compile|datapath|detach|hot-path|meshes|packets|scale [ARGUMENT]...
   attach                          ADD and DEL against the kernel and the reference plugins
   check                           what `attach` and `datapath` wrote, and hot paths, against the baseline
   compile [PODS] [POLICIES]       the policy compiler: time and memory
   datapath                        packets between pods, against other ways to wire two nodes
+  detach                          DEL of a pod that has had traffic, with and without an API server
   hot-path NAME COUNT             a pure hot path so many times, for `check`
   meshes COUNT                    so many with real QUIC in this process, for `scale quic`
   packets                         what policies cost new connections and round trips
@@ -39,6 +41,7 @@ fn main() -> Result<ExitCode> {
         Some("check") => return check::run(),
         Some("compile") => compile::run(&rest),
         Some("datapath") => datapath::run(),
+        Some("detach") => detach::run(),
         Some("hot-path") => hot_paths::run(&rest),
         Some("meshes") => scale::quic::inside(&rest),
         Some("packets") => packets::run(),
