@@ -8,10 +8,9 @@ use weft_dataplane::FlowBytes;
 use weft_netlink::codec::{attr, attrs, be16, be32, be64, ip};
 use weft_netlink::conntrack::GET;
 use weft_netlink::conntrack::attributes::{
-    CTA_COUNTERS_BYTES, CTA_COUNTERS_ORIG, CTA_COUNTERS_REPLY, CTA_ID, CTA_MARK,
-    CTA_PROTO_DST_PORT, CTA_PROTO_NUM, CTA_PROTO_SRC_PORT, CTA_PROTOINFO, CTA_PROTOINFO_TCP,
-    CTA_PROTOINFO_TCP_STATE, CTA_STATUS, CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_TUPLE_PROTO,
-    CTA_TUPLE_REPLY,
+    CTA_COUNTERS_BYTES, CTA_COUNTERS_ORIG, CTA_COUNTERS_REPLY, CTA_ID, CTA_PROTO_DST_PORT,
+    CTA_PROTO_NUM, CTA_PROTO_SRC_PORT, CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE,
+    CTA_STATUS, CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_TUPLE_PROTO, CTA_TUPLE_REPLY,
 };
 use weft_netlink::nft::batch::header;
 use weft_netlink::socket::{Refused, Requests};
@@ -68,8 +67,7 @@ pub(super) fn parse(body: &[u8], fast: &FlowBytes) -> Option<Connection> {
     let protocol = *attr(attr(original, CTA_TUPLE_PROTO)?, CTA_PROTO_NUM)?.first()?;
     let bytes = |kind, tuple| {
         let tracked = be64(attr(get(kind), CTA_COUNTERS_BYTES)?)?;
-        // Those of the fast path have a mark.
-        if be32(get(CTA_MARK)).unwrap_or(0) == 0 {
+        if fast.is_empty() {
             return Some(tracked);
         }
         let from = (address(tuple, SOURCE)?, port(tuple, CTA_PROTO_SRC_PORT));

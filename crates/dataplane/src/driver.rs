@@ -428,7 +428,7 @@ impl Driver {
     fn want(&mut self) {
         let intent = self.goal.intent.clone().unwrap_or_default();
         self.fast.load(&self.config, &self.seen.observed, has_v6(&intent));
-        self.config.fast_path = self.fast.is_on();
+        self.config.fast_path = self.fast.needs_rules();
         let ipv6 = intent.peers.values().any(|peer| peer.underlay.is_ipv6());
         let (facts, mtu) = node_facts(&self.config, &self.seen.observed, ipv6);
         let too_large = super::mtu::too_large(&self.config, &facts, &self.seen.observed, ipv6);

@@ -91,8 +91,8 @@ impl Driver {
         if !self.fast.tick(&mut kernel.raw, nft, &self.seen.observed, no_places) {
             return Ok(());
         }
-        // The plugin has loaded the programs. That their rules are missing is nothing to repair.
-        if self.config.fast_path != self.fast.is_on() && self.goal.intent.is_some() {
+        // The plugin has failed to load the programs. Removing their rules does not count as a repair.
+        if self.config.fast_path != self.fast.needs_rules() && self.goal.intent.is_some() {
             self.wait_for_reaper();
             self.renew_all()?;
         }

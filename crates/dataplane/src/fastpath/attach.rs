@@ -93,6 +93,13 @@ pub(super) fn candidates(links: &BTreeMap<String, Link>) -> BTreeMap<u32, Side> 
     links.iter().filter_map(side).collect_tree()
 }
 
+/// Returns the smallest MTU of the pods' host-side veths. They differ after a migration, or after a
+/// change of `MTU` or `ENCRYPTION`.
+pub(super) fn smallest_pod_mtu(links: &BTreeMap<String, Link>) -> u32 {
+    let pods = links.iter().filter(|(name, link)| is_host_ifname(name) && link.alias.is_some());
+    pods.map(|(_, link)| link.mtu).min().unwrap_or(0)
+}
+
 /// The device between the nodes, if it can have programs.
 pub(super) fn underlay(config: &DataplaneConfig, observed: &Observed) -> Option<u32> {
     // Those that pass on a frame as it came. From a bridge it may come with the verdict of the host's

@@ -74,12 +74,13 @@ impl Flows {
         lock(&self.inner).void();
     }
 
-    /// Tells the programs that the agent is there, what the tunnel takes, and again what others have
-    /// overwritten.
-    pub(super) fn renew(&self, mtu: u32) {
+    /// Tells the programs that the agent is there, the MTUs of the tunnel and the pods, and again what
+    /// others have overwritten.
+    pub(super) fn renew(&self, mtu: u32, pod_mtu: u32) {
         let mut inner = lock(&self.inner);
         inner.set(State::Since, inner.since);
         inner.set(State::Mtu, mtu.into());
+        inner.set(State::PodMtu, pod_mtu.into());
         if std::mem::replace(&mut inner.mtu, mtu) != mtu {
             inner.void();
         }
@@ -97,6 +98,11 @@ impl Flows {
         last.is_some_and(|at| at > 0 && Duration::from_nanos(at) + time >= kernel::now())
     }
 
+    /// Returns whether the current programs have ever learned a flow.
+    pub(super) fn has_learned(&self) -> bool {
+        self.learned_within(kernel::now())
+    }
+
     /// No packet takes the fast path, and no flow is learned, until this is dropped.
     pub fn pause(&self) -> Pause<'_> {
         let mut inner = lock(&self.inner);
@@ -109,7 +115,7 @@ impl Flows {
     /// and another has taken its place in the table.
     pub fn bytes(&self) -> std::io::Result<FlowBytes> {
         let mut found = FlowBytes::new();
-        if !self.learned_within(kernel::now()) {
+        if !self.has_learned() {
             return Ok(found);
         }
         let tables = Arc::clone(&lock(&self.inner).tables);

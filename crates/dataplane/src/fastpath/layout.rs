@@ -36,8 +36,10 @@ pub(super) enum State {
     Learned = 24,
     /// The index of the tunnel's device while packets may skip it, else 0.
     Tunnel = 32,
+    /// The smallest MTU of the pods on this node.
+    PodMtu = 40,
 }
-pub(super) const STATE_SIZE: u32 = 40;
+pub(super) const STATE_SIZE: u32 = 48;
 
 /// Bytes of a frame without VLAN tag and IP options.
 pub(super) const ETHERTYPE: i16 = 12;
@@ -67,7 +69,7 @@ pub(super) enum Way {
 /// The places that depend on the IP family.
 ///
 /// An entry begins with two *tuples*: source, destination, their ports, and a device. The first is the
-/// key, as packets come in; the second is how they leave.
+/// key, as packets come in; the second is how they leave, and differs only in the device.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Layout {
     pub(super) family: Family,
@@ -119,14 +121,9 @@ impl Layout {
         2 * self.tuple()
     }
 
-    /// Two bytes: a [`Way`].
+    /// Four bytes: a [`Way`].
     pub(super) const fn way(self) -> i16 {
         self.macs() + 12
-    }
-
-    /// Two bytes: not 0 if addresses or ports of the tuples may differ.
-    pub(super) const fn translated(self) -> i16 {
-        self.macs() + 14
     }
 
     /// The other end of the tunnel, as in `struct bpf_tunnel_key`.

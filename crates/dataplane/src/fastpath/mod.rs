@@ -98,7 +98,8 @@ impl FastPath {
         nft: &mut Requests,
     ) -> Self {
         let possible = wanted && is_supported(nft);
-        let why = if wanted { "this kernel has no marks of connections" } else { "by FAST_PATH" };
+        let why =
+            if wanted { "this kernel has no conntrack marks or labels" } else { "by FAST_PATH" };
         Self {
             flows,
             loading: Loading::Off(why.to_owned()),
@@ -114,6 +115,12 @@ impl FastPath {
 
     pub(crate) fn is_on(&self) -> bool {
         matches!(self.loading, Loading::Done(_))
+    }
+
+    /// Returns whether the nftables rules are needed. They are while the plugin has yet to load the
+    /// programs, because a connection that begins without them can never take a conntrack label.
+    pub(crate) fn needs_rules(&self) -> bool {
+        !matches!(self.loading, Loading::Off(_))
     }
 
     /// Loads the programs, unless those that are there will do. `ipv6`: pods have it.
@@ -150,10 +157,13 @@ impl FastPath {
     }
 
     fn renew(&self, observed: &Observed) {
-        self.flows.renew(observed.links.get(VXLAN).map_or(0, |tunnel| tunnel.mtu));
+        let pod_mtu = attach::smallest_pod_mtu(&observed.links);
+        self.flows.renew(observed.links.get(VXLAN).map_or(0, |tunnel| tunnel.mtu), pod_mtu);
+        // The program that decapsulates small packets does not check the MTU.
+        let small_fits = pod_mtu >= layout::SMALL.cast_unsigned();
         let is_ready = matches!(&self.loading, Loading::Done(all) if all.are_on_underlay());
         let is_watched = self.watchers.at_tunnel || self.placement.underlay_filtered;
-        let tunnel = observed.links.get(VXLAN).filter(|_| is_ready && !is_watched);
+        let tunnel = observed.links.get(VXLAN).filter(|_| is_ready && small_fits && !is_watched);
         self.flows.let_skip(tunnel.map(|tunnel| tunnel.index));
     }
 

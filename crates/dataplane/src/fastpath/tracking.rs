@@ -1,90 +1,123 @@
-//! Keeps connection tracking right about connections of which it sees few packets.
+//! Corrects the conntrack entries of connections whose packets have bypassed conntrack.
 //!
-//! It takes their data for unacknowledged, and would forget an idle one after five minutes instead of
-//! days. Then a service would lead it to another endpoint, and network policy would take the server's
-//! next packet for a new connection. It cannot tell either whether a reset is a true one, and newer
-//! kernels keep such a connection for those five minutes instead of ten seconds.
+//! Conntrack takes their data for unacknowledged, and would expire an idle connection after five
+//! minutes instead of days. Network policy would then take the server's next packet for a new
+//! connection. Conntrack cannot validate their RST either, and newer kernels keep such an entry for
+//! minutes or days instead of ten seconds.
 
+use std::collections::BTreeMap;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_netlink::codec::{Writer, attr, be32};
 use weft_netlink::conntrack::attributes::{
-    CTA_MARK, CTA_MARK_MASK, CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_FLAGS,
-    CTA_PROTOINFO_TCP_STATE, CTA_TIMEOUT, CTA_TUPLE_ORIG,
+    CTA_LABELS, CTA_LABELS_MASK, CTA_MARK, CTA_PROTO_NUM, CTA_PROTOINFO, CTA_PROTOINFO_TCP,
+    CTA_PROTOINFO_TCP_FLAGS, CTA_PROTOINFO_TCP_STATE, CTA_STATUS, CTA_STATUS_MASK, CTA_TIMEOUT,
+    CTA_TUPLE_ORIG, CTA_TUPLE_PROTO,
 };
 use weft_netlink::conntrack::{GET, Name, change, name, source};
 use weft_netlink::nft::batch::header;
 use weft_netlink::socket::{Refused, Requests};
-use weft_netlink::sysctl;
+use weft_netlink::{UDP, sysctl};
 use weft_proto::Family;
 
 use super::flows::Flows;
-use crate::firewall::fast_path::{BUSY, RESET};
+use crate::firewall::fast_path::{LABEL_BYPASSED, LABEL_REVIVED, LABELS_RESET};
 
-/// `TCP_CONNTRACK_ESTABLISHED`.
-const ESTABLISHED: u8 = 3;
-/// `IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED`, and `MAXACK_SET`, by which it judges a reset.
+const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
+const TCP_CONNTRACK_CLOSE_WAIT: u8 = 5;
+/// `IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED`, and `MAXACK_SET`, by which conntrack validates a RST.
 const STALE_FLAGS: u8 = 0x10 | 0x20;
+const IPS_SEEN_REPLY: u32 = 1 << 1;
+const IPS_NAT_MASK: u32 = 1 << 4 | 1 << 5;
+const ALL_LABELS: u128 = LABEL_BYPASSED | LABELS_RESET | LABEL_REVIVED;
+/// The connection marks that earlier versions used, and the labels that replace them.
+const LEGACY_MARKS: [(u32, u128); 2] = [(6784, LABEL_BYPASSED), (6785, LABELS_RESET)];
 
-/// The kernel's time-outs for TCP, in seconds.
+/// The states in which an entry may need a correction.
+#[derive(Debug, Clone, Copy)]
+enum ConnectionState {
+    Established,
+    HalfClosed,
+    UdpStream,
+}
+
+/// The kernel's conntrack timeouts, in seconds.
 #[derive(Debug, Clone, Copy)]
 struct Timeouts {
     established: u32,
-    /// With unacknowledged data, and after retransmissions: the shorter one first.
-    doubtful: [u32; 2],
-    closed: u32,
+    close_wait: u32,
+    close: u32,
+    udp_stream: u32,
+    /// Applies until conntrack sees a packet of a UDP flow that is two seconds old.
+    udp: u32,
+    /// The shorter of those with unacknowledged data and after retransmissions.
+    unacknowledged: u32,
 }
 
 impl Timeouts {
     fn read() -> Option<Self> {
         let read = |name: &str| {
-            let path = format!("net/netfilter/nf_conntrack_tcp_timeout_{name}");
+            let path = format!("net/netfilter/nf_conntrack_{name}");
             sysctl::read([path]).into_values().next()?.parse::<u32>().ok()
         };
-        let (a, b) = (read("unacknowledged")?, read("max_retrans")?);
-        let doubtful = [a.min(b), a.max(b)];
-        Some(Self { established: read("established")?, doubtful, closed: read("close")? })
+        let tcp = |name: &str| read(&format!("tcp_timeout_{name}"));
+        Some(Self {
+            established: tcp("established")?,
+            close_wait: tcp("close_wait")?,
+            close: tcp("close")?,
+            udp: read("udp_timeout")?,
+            udp_stream: read("udp_timeout_stream")?,
+            unacknowledged: tcp("unacknowledged")?.min(tcp("max_retrans")?),
+        })
     }
 
-    /// The time-out that an established connection with this mark should get, with `left` seconds.
-    fn corrected(self, mark: u32, left: u32) -> Option<u32> {
-        match mark {
-            BUSY if left <= self.doubtful[1] && self.doubtful[1] < self.established => {
-                Some(self.established)
-            }
-            RESET if left > self.closed => Some(self.closed),
-            _ => None,
+    /// Returns how often entries must be corrected so that none expires first: 15 s by default.
+    fn correction_interval(self) -> Duration {
+        Duration::from_secs((self.unacknowledged / 10).min(self.udp / 2).into())
+    }
+
+    /// Returns the timeout that an entry would have if conntrack had seen all of its packets.
+    fn corrected(self, state: ConnectionState, labels: u128) -> u32 {
+        match state {
+            _ if labels & LABELS_RESET != 0 && labels & LABEL_REVIVED == 0 => self.close,
+            ConnectionState::Established => self.established,
+            ConnectionState::HalfClosed => self.close_wait,
+            ConnectionState::UdpStream => self.udp_stream,
         }
     }
 }
 
-/// When connections are corrected. That has a thread of its own: the kernel may track a million.
+/// Schedules the corrections. They run on their own thread: the kernel may track a million connections.
 #[derive(Default)]
 pub(super) struct Upkeep {
     last: Option<Instant>,
-    /// It tells whether there may be more to do.
+    /// Returns whether entries with legacy marks may remain.
     running: Option<JoinHandle<bool>>,
-    all_gone: bool,
+    /// What earlier agents have left is corrected.
+    adopted: bool,
+    /// This agent has used the fast path.
+    used: bool,
 }
 
 impl Upkeep {
     /// To be called every few seconds, also without a fast path: an earlier agent may have had one.
     pub(super) fn tick(&mut self, flows: &Flows, now: Instant) {
         if let Some(finished) = self.running.take_if(|thread| thread.is_finished()) {
-            self.all_gone = !finished.join().unwrap_or(true);
+            self.adopted |= !finished.join().unwrap_or(true);
         }
-        let since = self.last.map_or(Duration::MAX, |last| now - last);
-        if self.running.is_some() || self.all_gone && !flows.learned_within(since) {
+        self.used |= flows.has_learned();
+        if self.running.is_some() || self.adopted && !self.used {
             return;
         }
         let Some(timeouts) = Timeouts::read() else { return };
-        if since < Duration::from_secs(timeouts.doubtful[0].into()) / 10 {
+        if self.last.is_some_and(|last| now - last < timeouts.correction_interval()) {
             return;
         }
+        let adopted = self.adopted;
         let work = move || {
-            correct(timeouts).unwrap_or_else(|error| {
+            correct_entries(timeouts, adopted).unwrap_or_else(|error| {
                 tracing::warn!(%error, "fast path: idle connections may be reset after some minutes");
                 true
             })
@@ -94,60 +127,162 @@ impl Upkeep {
     }
 }
 
-/// True if there are such connections.
-fn correct(timeouts: Timeouts) -> Result<bool, Refused> {
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Correction {
+    timeout: u32,
+    /// The entry has a legacy mark to clear, instead of labels.
+    is_legacy: bool,
+}
+
+impl Correction {
+    /// Returns the correction that the entry with these netlink attributes needs, if any.
+    fn for_entry(body: &[u8], timeouts: Timeouts) -> Option<Self> {
+        let mark = attr(body, CTA_MARK).and_then(be32);
+        let legacy = LEGACY_MARKS.into_iter().find(|(legacy, _)| mark == Some(*legacy));
+        let labels = match legacy {
+            Some((_, labels)) => labels,
+            None => u128::from_ne_bytes(attr(body, CTA_LABELS)?.try_into().ok()?),
+        };
+        if labels & ALL_LABELS == 0 {
+            return None;
+        }
+        let timeout = timeouts.corrected(connection_state(body)?, labels);
+        Some(Self { timeout, is_legacy: legacy.is_some() })
+    }
+
+    /// Clears the labels as well, so that an idle entry is extended only once.
+    fn write(self, w: &mut Writer) {
+        w.attr_be32(CTA_TIMEOUT, self.timeout);
+        // These flags mostly stay cleared, because later packets are beyond the window that conntrack
+        // knows. The kernel ignores them for UDP.
+        w.nest(CTA_PROTOINFO, |w| {
+            w.nest(CTA_PROTOINFO_TCP, |w| {
+                CTA_PROTOINFO_TCP_FLAGS.iter().for_each(|kind| w.attr(*kind, &[0, STALE_FLAGS]));
+            });
+        });
+        if self.is_legacy {
+            w.attr_be32(CTA_MARK, 0);
+        } else {
+            w.attr(CTA_LABELS, &[0; 16]);
+            w.attr(CTA_LABELS_MASK, &ALL_LABELS.to_ne_bytes());
+        }
+    }
+}
+
+fn connection_state(body: &[u8]) -> Option<ConnectionState> {
+    if attr(attr(attr(body, CTA_TUPLE_ORIG)?, CTA_TUPLE_PROTO)?, CTA_PROTO_NUM)? == [UDP] {
+        return Some(ConnectionState::UdpStream);
+    }
+    match attr(attr(attr(body, CTA_PROTOINFO)?, CTA_PROTOINFO_TCP)?, CTA_PROTOINFO_TCP_STATE)? {
+        [TCP_CONNTRACK_ESTABLISHED] => Some(ConnectionState::Established),
+        [TCP_CONNTRACK_CLOSE_WAIT] => Some(ConnectionState::HalfClosed),
+        _ => None,
+    }
+}
+
+/// Corrects all labeled entries. Returns whether some had legacy marks; only those can have NAT.
+fn correct_entries(timeouts: Timeouts, skip_nat: bool) -> Result<bool, Refused> {
     let mut netfilter = Requests::open(NETLINK_NETFILTER)?;
-    let ask = |w: &mut Writer| {
+    let request = |w: &mut Writer| {
         header(w, 0, 0);
-        w.attr_be32(CTA_MARK, BUSY);
-        w.attr_be32(CTA_MARK_MASK, !(BUSY ^ RESET));
+        // Linux before 5.15 ignores this filter.
+        if skip_nat {
+            w.attr_be32(CTA_STATUS, IPS_SEEN_REPLY);
+            w.attr_be32(CTA_STATUS_MASK, IPS_SEEN_REPLY | IPS_NAT_MASK);
+        }
     };
-    let (mut any, mut wrong) = (false, Vec::<(u32, Family, Name)>::new());
-    let mut each = |body: &[u8]| {
-        let tcp = attr(attr(body, CTA_PROTOINFO)?, CTA_PROTOINFO_TCP)?;
-        attr(tcp, CTA_PROTOINFO_TCP_STATE).filter(|state| *state == [ESTABLISHED])?;
-        let [mark, left] = [CTA_MARK, CTA_TIMEOUT].map(|kind| attr(body, kind).and_then(be32));
-        any |= mark? == BUSY;
+    let mut due = BTreeMap::<Correction, Vec<(Family, Name)>>::new();
+    let mut collect = |body: &[u8]| {
+        let correction = Correction::for_entry(body, timeouts)?;
         let family = Family::of(source(attr(body, CTA_TUPLE_ORIG)?)?);
-        wrong.push((timeouts.corrected(mark?, left?)?, family, name(body)?));
+        due.entry(correction).or_default().push((family, name(body)?));
         Some(())
     };
-    let read = netfilter.dump(GET, ask, |_, payload| {
-        payload.get(4..).and_then(&mut each);
-    });
-    match read {
-        // A kernel without marks of connections has had no fast path.
-        Err(why) if why.errno == nix::libc::EOPNOTSUPP => return Ok(false),
-        read => read?,
+    netfilter.dump(GET, request, |_, payload| {
+        payload.get(4..).and_then(&mut collect);
+    })?;
+    for (correction, entries) in &due {
+        let names = entries.iter().map(|(family, name)| (*family, name));
+        change(&mut netfilter, names, |w| correction.write(w))?;
     }
-    for timeout in [timeouts.established, timeouts.closed] {
-        let some = wrong.iter().filter(|(wanted, ..)| *wanted == timeout);
-        change(&mut netfilter, some.map(|(_, family, name)| (*family, name)), |w| {
-            w.attr_be32(CTA_TIMEOUT, timeout);
-            // Most stay cleared, since the packets that follow are beyond the window that tracking
-            // knows. Such a connection needs no agent any more.
-            w.nest(CTA_PROTOINFO, |w| {
-                w.nest(CTA_PROTOINFO_TCP, |w| {
-                    CTA_PROTOINFO_TCP_FLAGS
-                        .iter()
-                        .for_each(|kind| w.attr(*kind, &[0, STALE_FLAGS]));
-                });
-            });
-        })?;
-    }
-    Ok(any)
+    Ok(due.keys().any(|correction| correction.is_legacy))
 }
 
 #[cfg(test)]
 mod tests {
+    use weft_testkit::Ns;
+
+    use super::ConnectionState::{Established, HalfClosed, UdpStream};
     use super::*;
 
+    const TIMEOUTS: Timeouts = Timeouts {
+        established: 86_400,
+        close_wait: 3600,
+        close: 10,
+        udp_stream: 120,
+        udp: 30,
+        unacknowledged: 300,
+    };
+
     #[test]
-    fn idle_connections_stay_and_reset_ones_go() {
-        let timeouts = Timeouts { established: 86_400, doubtful: [300; 2], closed: 10 };
-        assert_eq!([290, 80_000].map(|left| timeouts.corrected(BUSY, left)), [Some(86_400), None]);
-        assert_eq!([290, 9].map(|left| timeouts.corrected(RESET, left)), [Some(10), None]);
-        // Else it would stay for ever.
-        assert_eq!(Timeouts { established: 200, ..timeouts }.corrected(BUSY, 100), None);
+    fn only_a_final_reset_shortens_the_timeout() {
+        let all = |labels| [Established, HalfClosed].map(|state| TIMEOUTS.corrected(state, labels));
+        assert_eq!(all(LABEL_BYPASSED), [86_400, 3600]);
+        assert_eq!(all(LABEL_BYPASSED | LABELS_RESET), [10, 10]);
+        assert_eq!(all(LABELS_RESET | LABEL_REVIVED), [86_400, 3600]);
+        assert_eq!(TIMEOUTS.corrected(UdpStream, LABEL_BYPASSED), 120);
+    }
+
+    #[test]
+    fn entries_with_legacy_marks_are_corrected_once_and_others_never() {
+        const IPCTNL_MSG_CT_NEW: u16 = 1 << 8;
+        let ns = Ns::new("legacy");
+        let marks = [6784, 6785, 7];
+        let entries = ns.run(|| {
+            let mut netfilter = Requests::open(NETLINK_NETFILTER).unwrap();
+            let mut batch = Writer::default();
+            for (port, mark) in (1..).zip(marks) {
+                let flags = weft_netlink::codec::F_CREATE | weft_netlink::codec::F_ACK;
+                batch.message(IPCTNL_MSG_CT_NEW, flags, netfilter.next_seq(), |w| {
+                    established_entry(w, port, mark);
+                });
+            }
+            assert!(netfilter.send(&batch).unwrap().is_empty());
+            assert!(correct_entries(TIMEOUTS, false).unwrap());
+            assert!(!correct_entries(TIMEOUTS, false).unwrap());
+            std::fs::read_to_string("/proc/thread-self/net/nf_conntrack").unwrap()
+        });
+        for (port, mark, timeout) in [(1, 0, 86_000..86_401), (2, 0, 0..11), (3, 7, 200..301)] {
+            let entry = entries.lines().find(|line| line.contains(&format!("sport={port} ")));
+            let entry = entry.unwrap();
+            let left: u32 = entry.split_whitespace().nth(4).unwrap().parse().unwrap();
+            assert!(timeout.contains(&left) && entry.contains(&format!("mark={mark} ")), "{entry}");
+        }
+    }
+
+    fn established_entry(w: &mut Writer, port: u16, mark: u32) {
+        use weft_netlink::conntrack::attributes::{CTA_TUPLE_IP, CTA_TUPLE_REPLY};
+        header(w, Family::V4.number(), 0);
+        let (client, server) = (([10, 32, 0, 2], port), ([10, 32, 0, 3], 80_u16));
+        for (tuple, ends) in
+            [(CTA_TUPLE_ORIG, [client, server]), (CTA_TUPLE_REPLY, [server, client])]
+        {
+            w.nest(tuple, |w| {
+                w.nest(CTA_TUPLE_IP, |w| {
+                    (1..).zip(ends).for_each(|(kind, end)| w.attr(kind, &end.0))
+                });
+                w.nest(CTA_TUPLE_PROTO, |w| {
+                    w.attr_u8(CTA_PROTO_NUM, 6);
+                    (2..).zip(ends).for_each(|(kind, end)| w.attr(kind, &end.1.to_be_bytes()));
+                });
+            });
+        }
+        w.attr_be32(CTA_TIMEOUT, 300);
+        w.attr_be32(CTA_MARK, mark);
+        w.nest(CTA_PROTOINFO, |w| {
+            w.nest(CTA_PROTOINFO_TCP, |w| {
+                w.attr_u8(CTA_PROTOINFO_TCP_STATE, TCP_CONNTRACK_ESTABLISHED)
+            });
+        });
     }
 }

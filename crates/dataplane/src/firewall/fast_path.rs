@@ -1,4 +1,12 @@
-//! Which connections may take the fast path: the busy ones between pods that nobody else has marked.
+//! Selects the connections that may take the fast path: busy ones between pods, without NAT on this
+//! node, that no other program has marked.
+//!
+//! The rules set neither packet marks nor connection marks, because hosts route by those, copy them
+//! and overwrite them. They signal to the eBPF programs with the tc priority, and to the agent with
+//! conntrack labels.
+//!
+//! Connections with NAT stay on the slow path. Conntrack does not accept a RST after packets that it
+//! has not seen, so the next connection from the same port would inherit the old service endpoint.
 
 use weft_netlink::nft::batch::INET;
 use weft_netlink::nft::expr::{JUMP, RETURN, Rule};
@@ -15,28 +23,44 @@ pub(super) const CHAIN: &str = "busy";
 /// table of flows, and connection tracking would keep those that end by a reset for minutes.
 const PACKETS: u64 = 32;
 
-/// Marks of a packet whose flow may be learned, from the rule to the program. No bit of them is one
-/// of kube-proxy's.
-pub(crate) const PLAIN: u32 = 6784;
-pub(crate) const TRANSLATED: u32 = 6786;
-/// Marks of a connection of which tracking sees few packets; and of such a one whose last was a reset.
-pub(crate) const BUSY: u32 = 6784;
-pub(crate) const RESET: u32 = 6785;
+/// The tc priority of a packet whose flow may be learned. The `learn` program resets it. On an
+/// interface without that program, qdiscs treat this unknown class (`1a80:0`) like priority 0.
+pub(crate) const LEARN_PRIORITY: u32 = 6784 << 16;
+
+/// Conntrack label: packets may have bypassed conntrack. The agent clears this label and the
+/// following ones when it corrects the entry.
+pub(crate) const LABEL_BYPASSED: u128 = 1 << 120;
+/// Conntrack labels: the client has sent a RST; the server has.
+const LABEL_CLIENT_RESET: u128 = 1 << 121;
+const LABEL_SERVER_RESET: u128 = 1 << 122;
+pub(crate) const LABELS_RESET: u128 = LABEL_CLIENT_RESET | LABEL_SERVER_RESET;
+/// Conntrack label: the sender of the RST has sent something else since. Either the RST was spurious,
+/// or a new connection reuses the entry.
+pub(crate) const LABEL_REVIVED: u128 = 1 << 123;
 
 /// Adds the rules.
 pub(super) fn rules(add: &mut Add<'_>) {
-    let busy = Rule::default().connection_packets(PACKETS).iif_prefix(BRIDGE).oif_prefix(BRIDGE);
-    add("forward", busy.verdict(JUMP, Some(CHAIN)));
-    add(CHAIN, Rule::default().lacks_connection_marks(&[0, BUSY, RESET]).verdict(RETURN, None));
-    add(CHAIN, Rule::default().tcp_reset().set_connection_mark(RESET).verdict(RETURN, None));
-    add(CHAIN, Rule::default().plain_connection(false).mark(PLAIN).set_connection_mark(BUSY));
-    // Not UDP: kube-proxy moves such a flow to another endpoint by ending its tracked connection,
-    // which the fast path would not notice. One of TCP stays where it is.
-    let translated = Rule::default().l4proto(6).plain_connection(true);
-    add(CHAIN, translated.mark(TRANSLATED).set_connection_mark(BUSY));
+    let busy = Rule::default().connection_packets(PACKETS).plain_connection();
+    add("forward", busy.iif_prefix(BRIDGE).oif_prefix(BRIDGE).verdict(JUMP, Some(CHAIN)));
+    for (reply, reset) in [(false, LABEL_CLIENT_RESET), (true, LABEL_SERVER_RESET)] {
+        let sent = || Rule::default().in_direction(reply);
+        add(CHAIN, sent().tcp_reset().add_label(reset).verdict(RETURN, None));
+        add(CHAIN, sent().has_label(reset).add_label(LABEL_REVIVED));
+    }
+    for reset in [LABEL_CLIENT_RESET, LABEL_SERVER_RESET] {
+        add(CHAIN, Rule::default().has_label(reset).verdict(RETURN, None));
+    }
+    add(CHAIN, learn_rule());
 }
 
-/// The kernel takes these rules: some are built without marks of connections.
+/// A connection that cannot take the label is not learned: the agent could not find it.
+fn learn_rule() -> Rule {
+    let eligible = Rule::default().unmarked_connection();
+    let labeled = eligible.default_priority().add_label(LABEL_BYPASSED);
+    labeled.has_label(LABEL_BYPASSED).set_priority(LEARN_PRIORITY)
+}
+
+/// Checks that the kernel takes these rules: some are built without conntrack marks or labels.
 pub(crate) fn is_supported(nft: &mut Requests) -> bool {
-    fib::knows(nft, INET, Rule::default().set_connection_mark(BUSY))
+    fib::knows(nft, INET, learn_rule())
 }

@@ -1,10 +1,12 @@
-//! Expressions about a packet's tracked connection: its size, its status, its mark.
+//! Expressions about a packet's tracked connection: its size, status, mark and labels.
 
 use super::expr::{BASE_TRANSPORT, GTE, REG, Rule};
 
 pub(super) const CT_STATE: u32 = 0;
+const CT_DIRECTION: u32 = 1;
 pub(super) const CT_STATUS: u32 = 2;
 const CT_MARK: u32 = 3;
+const CT_LABELS: u32 = 13;
 const CT_PACKETS: u32 = 14;
 
 const SEEN_REPLY: u32 = 1 << 1;
@@ -27,27 +29,35 @@ impl Rule {
         self.connection(CT_PACKETS).network_order(8).compare(REG, GTE, &least.to_be_bytes())
     }
 
-    /// The connection has been answered, and nothing reads along with it or changes its packets: but
-    /// for addresses and ports, if it may be `translated`.
-    pub fn plain_connection(self, translated: bool) -> Self {
-        let mask = SEEN_REPLY | SPECIAL | if translated { 0 } else { TRANSLATED };
+    /// Matches a connection that has seen a reply and has no NAT, helper or offload.
+    pub fn plain_connection(self) -> Self {
+        let mask = SEEN_REPLY | SPECIAL | TRANSLATED;
         let status = self.connection(CT_STATUS).mask(REG, &mask.to_ne_bytes());
         status.equals(REG, &SEEN_REPLY.to_ne_bytes())
     }
 
-    /// The connection's mark is none of these.
-    pub fn lacks_connection_marks(self, marks: &[u32]) -> Self {
-        let differs =
-            |rule: Self, mark: &u32| rule.connection(CT_MARK).differs(REG, &mark.to_ne_bytes());
-        marks.iter().fold(self, differs)
+    /// Matches packets in the reply direction, or in the original direction.
+    pub fn in_direction(self, reply: bool) -> Self {
+        self.connection(CT_DIRECTION).equals(REG, &[u8::from(reply)])
     }
 
-    /// Gives the connection this mark.
-    pub fn set_connection_mark(self, mark: u32) -> Self {
-        self.load(REG, &mark.to_ne_bytes()).expr("ct", |w| {
-            w.attr_be32(2, CT_MARK);
+    /// Matches if the connection has this conntrack label. `nft` can list only one bit in a match.
+    pub fn has_label(self, label: u128) -> Self {
+        self.connection(CT_LABELS).mask(REG, &label.to_ne_bytes()).differs(REG, &[0; 16])
+    }
+
+    /// Adds a conntrack label; a rule cannot remove one. Has no effect on a connection that began
+    /// while no rule used labels.
+    pub fn add_label(self, label: u128) -> Self {
+        self.load(REG, &label.to_ne_bytes()).expr("ct", |w| {
+            w.attr_be32(2, CT_LABELS);
             w.attr_be32(4, REG);
         })
+    }
+
+    /// Matches if the connection's mark is zero.
+    pub fn unmarked_connection(self) -> Self {
+        self.connection(CT_MARK).equals(REG, &[0; 4])
     }
 
     /// A TCP packet with RST.

@@ -17,6 +17,7 @@ use weft_proto::Family;
 
 use super::connection::CT_STATE;
 use super::fib;
+use super::tunnel::META_PRIORITY;
 use crate::codec::Writer;
 
 /// First 4-byte register.
@@ -436,13 +437,15 @@ impl Rule {
         self.meta(META_MARK, REG).mask(REG, &bits.to_ne_bytes()).differs(REG, &[0; 4])
     }
 
-    /// Marks a packet that has no mark.
-    pub fn mark(self, mark: u32) -> Self {
-        let unmarked = self.meta(META_MARK, REG).equals(REG, &[0; 4]);
-        // `meta mark set mark or …`
-        let marked = unmarked.bits(REG, &(!mark).to_ne_bytes(), &mark.to_ne_bytes());
-        marked.expr("meta", |w| {
-            w.attr_be32(2, META_MARK);
+    /// Matches if the packet's tc priority (`skb->priority`) is zero.
+    pub fn default_priority(self) -> Self {
+        self.meta(META_PRIORITY, REG).equals(REG, &[0; 4])
+    }
+
+    /// Sets the packet's tc priority.
+    pub fn set_priority(self, priority: u32) -> Self {
+        self.load(REG, &priority.to_ne_bytes()).expr("meta", |w| {
+            w.attr_be32(2, META_PRIORITY);
             w.attr_be32(3, REG);
         })
     }

@@ -2,7 +2,7 @@
 
 use super::expr::{BASE_TRANSPORT, DESTINATION, META_MARK, REG, Rule};
 
-const META_PRIORITY: u32 = 2;
+pub(super) const META_PRIORITY: u32 = 2;
 
 impl Rule {
     /// A VXLAN packet has this network identifier. Needs protocol and port checked.

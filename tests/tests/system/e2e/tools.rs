@@ -22,7 +22,8 @@ pub(crate) fn fast_path(cluster: &KubeCluster) -> Result<String> {
     let from = pods.iter().find(|pod| pod.pod.node != to.pod.node).context("no pod elsewhere")?;
     let family = cluster.families()[0];
     let (at, via) = (to.pod.at(family, BULK)?, Service::of(cluster, "single")?.at(family, BULK)?);
-    let node = cluster.node_named(&from.pod.node)?.netns();
+    // The client's node does the DNAT, and so keeps the connection on the slow path.
+    let node = cluster.node_named(&to.pod.node)?.netns();
     let tracked = || -> Result<usize> {
         let table = node.exec(&["cat", "/proc/net/nf_conntrack"])?;
         let counts = table.split_whitespace().filter_map(|word| word.strip_prefix("bytes="));

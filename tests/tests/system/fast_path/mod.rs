@@ -2,6 +2,9 @@
 //! clock.
 
 mod cards;
+mod closing;
+mod marks;
+mod mtu;
 mod others;
 mod policy;
 mod tracking;
@@ -159,6 +162,16 @@ fn wait_short(node: &Node, from: &Pod, to: SocketAddr) -> Result {
     .map(drop)
 }
 
+/// Exchanges bytes with an echo server until they bypass conntrack on a node with [`rules`].
+fn wait_bypassing(node: &Node, stream: &mut TcpStream) -> Result {
+    wait_until("packets to skip the forward hook", PATIENCE, || {
+        let before = seen(node)?;
+        echo(stream, 50)?;
+        Ok(seen(node)? == before)
+    })
+    .map(drop)
+}
+
 #[test]
 fn a_service_and_its_endpoint_are_kept_apart_on_one_port() -> Result {
     let cluster = Cluster::builder().nodes(2).start()?;
@@ -173,7 +186,6 @@ fn a_service_and_its_endpoint_are_kept_apart_on_one_port() -> Result {
             rules(node, server.address())?;
         }
         wait_short(cluster.node(1), &pods[0], direct)?;
-        wait_short(cluster.node(1), &pods[0], service)?;
         // However few its packets, tracking knows a connection as established: it would forget
         // another one within a minute.
         let mut brief = dial(&pods[0], direct)?;
@@ -390,13 +402,13 @@ fn pods_from_before_get_it_without_losing_a_packet() -> Result {
 
 /// With and without masquerading, and with checksums that are computed and verified in full.
 #[test]
-fn services_of_both_families_take_it() -> Result {
+fn services_of_both_families_take_it_only_on_the_node_without_nat() -> Result {
     let cluster = Cluster::builder().nodes(2).range("10.32.0.0/12,fd00:10::/48").start()?;
     let pods = cluster.add_pods_on(&[1, 1, 2])?;
     cluster.assert_reachable(&pods)?;
     let (node, client) = (cluster.node(1), &pods[0]);
-    count_forwarded(node)?;
-    wait_programs(node)?;
+    cluster.nodes().iter().try_for_each(count_forwarded)?;
+    cluster.nodes().iter().try_for_each(wait_programs)?;
     let mut port = PORT;
     for offloaded in [true, false] {
         for server in &pods {
@@ -421,15 +433,21 @@ fn services_of_both_families_take_it() -> Result {
                     }}", via.port()
                 )])?;
                 let stream = Steady::start_via(&client.netns(), &server.netns(), at, via)?;
-                wait_until(
-                    &format!("packets by {via} to {at} to skip the stack"),
-                    PATIENCE,
-                    || {
-                        let (echoed, packets) = (stream.echoed(), forwarded(node, address)?);
-                        wait_until("more", PATIENCE, || Ok(stream.echoed() > echoed + 100))?;
-                        Ok(forwarded(node, address)? < packets + 20)
-                    },
-                )?;
+                let forwarded_of_100 = |node| -> Result<u64> {
+                    let packets = forwarded(node, address)?;
+                    let echoed = stream.echoed();
+                    wait_until("more", PATIENCE, || Ok(stream.echoed() > echoed + 100))?;
+                    Ok(forwarded(node, address)? - packets)
+                };
+                if server.address() == pods[2].address() {
+                    wait_until(
+                        &format!("packets by {via} to {at} to skip the stack"),
+                        PATIENCE,
+                        || Ok(forwarded_of_100(cluster.node(2))? < 20),
+                    )?;
+                }
+                let packets = forwarded_of_100(node)?;
+                ensure!(packets >= 190, "conntrack has translated {packets} of 200 packets");
                 stream.stop()?;
                 bulk_in(&client.netns(), &server.netns(), at, Some(via), 4 << 20)?;
             }

@@ -30,10 +30,11 @@ fn a_policy_ends_what_takes_the_short_way() -> Result {
     let mut streams = clients.iter().map(start).collect::<Result<Vec<_>>>()?;
     let (at, service) =
         (SocketAddr::new(server.address, PORT), SocketAddr::new(SERVICE.parse()?, 80));
-    for client in &clients {
-        streams.push(Steady::start_via(&netns(client), &netns(&server), at, service)?);
-    }
+    let via_service = |client| Steady::start_via(&netns(client), &netns(&server), at, service);
+    streams.push(via_service(&clients[1])?);
     wait_fast(lab.cluster.node(1), &streams, "the start")?;
+    // This one has NAT on the server's node, and stays on the slow path.
+    streams.push(via_service(&clients[0])?);
     let closed = json!({"podSelector": {"matchLabels": {"app": "server"}}, "ingress": []});
     lab.api.put(&objects::network_policy("shop", "closed", closed))?;
     lab.converge()?;

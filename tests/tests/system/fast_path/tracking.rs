@@ -9,12 +9,11 @@ use weft_tests::stream::Steady;
 use weft_tests::{Cluster, Node, PATIENCE, Result, binaries, wait_until};
 
 use super::{
-    CLIENT_PORT, PORT, SERVICE, abort, dial, forwarded_of_200, rules, seen, wait_fast,
-    wait_programs,
+    CLIENT_PORT, PORT, abort, dial, forwarded_of_200, rules, seen, wait_fast, wait_programs,
 };
 
 /// The seconds for which the client's connection is still tracked.
-fn seconds_left(node: &Node) -> Result<Option<u32>> {
+pub(super) fn seconds_left(node: &Node) -> Result<Option<u32>> {
     let table = node.exec(&["cat", "/proc/net/nf_conntrack"])?;
     let entry = table.lines().find(|line| line.contains(&format!("sport={CLIENT_PORT} ")));
     entry
@@ -34,7 +33,7 @@ fn an_idle_connection_is_kept_a_reset_one_goes_and_all_bytes_are_counted() -> Re
     rules(node, pods[1].address())?;
     wait_programs(node)?;
     let listener = pods[1].netns().run(|| TcpListener::bind((pods[1].address(), PORT)))??;
-    let mut client = dial(&pods[0], SocketAddr::new(SERVICE.parse()?, 80))?;
+    let mut client = dial(&pods[0], SocketAddr::new(pods[1].address(), PORT))?;
     let (mut server, _) = listener.accept()?;
     server.set_read_timeout(Some(PATIENCE))?;
     // More than half of all sequence numbers.

@@ -10,7 +10,6 @@ use weft_tests::stream::{Steady, bulk};
 use weft_tests::{Cluster, Node, PATIENCE, Pod, Result, wait_until};
 
 use super::others::capture_at;
-use super::{PORT, SERVICE};
 use crate::detours::{cut, wait_detour};
 
 /// Of a flow in each direction, for one look at the counters.
@@ -112,7 +111,7 @@ pub(super) fn assert_undamaged(pod: &Pod) -> Result {
 
 /// The third node has no programs: its kernel checks the outer headers.
 #[test]
-fn small_packets_of_both_families_and_of_services_skip_the_device() -> Result {
+fn small_packets_of_both_families_skip_the_device() -> Result {
     if is_too_old() {
         return Ok(());
     }
@@ -121,23 +120,14 @@ fn small_packets_of_both_families_and_of_services_skip_the_device() -> Result {
     let pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods)?;
     let (node, client) = (cluster.node(1), &pods[0]);
-    let mut port = PORT;
     for offloaded in [true, false] {
         for server in &pods[1..] {
             for address in server.result.addresses().iter().map(ipnet::IpNet::addr) {
                 let flow = Flow::new(client, server, address)?;
                 wait_skipped(node, &format!("UDP to {address}"), || flow.small())?;
-                port += 1;
-                let (family, service) =
-                    if address.is_ipv6() { ("ip6", "fd00:96::a") } else { ("ip", SERVICE) };
-                let at = SocketAddr::new(address, port);
-                let chain = "chain in { type nat hook prerouting priority dstnat;";
-                let rule =
-                    format!("table {family} nat {{ {chain} tcp dport {port} dnat to {at}; }}; }}");
-                node.exec(&["nft", &rule])?;
-                let via = SocketAddr::new(service.parse()?, port);
-                let stream = Steady::start_via(&client.netns(), &server.netns(), at, via)?;
-                wait_skipped(node, &format!("TCP by {via} to {at}"), || echoes(&stream))?;
+                let at = SocketAddr::new(address, 0);
+                let stream = Steady::start_in(&client.netns(), &server.netns(), at)?;
+                wait_skipped(node, &format!("TCP to {address}"), || echoes(&stream))?;
                 stream.stop()?;
             }
             bulk(client, server, 4 << 20)?;

@@ -15,8 +15,8 @@ use super::encapsulate::{
 use super::take::{deliver, forward, read_entry, store};
 use super::{
     AT, AT_NOW, AT_REST, BEHIND_MACS, CHANGE_ROOM, HAS_VLAN, LENGTH, MARK, MORE_OR_OFFSET, Maps,
-    NEXT, PACKET_TYPE, SEGMENT, UDP_HEADER, copy, copy_words, find_frame, find_place, jump_by_age,
-    read_tuple, unless_equal,
+    NEXT, PACKET_TYPE, SEGMENT, UDP_HEADER, copy, copy_reversed, copy_words, find_frame,
+    find_place, jump_by_age, read_tuple, unless_equal,
 };
 use crate::fastpath::asm::Size::{B1, B2, B4, B8};
 use crate::fastpath::asm::{Alu, Asm, If, R0, R1, R2, R3, R4, R6, R7, R8, R9, R10};
@@ -58,7 +58,7 @@ pub(in crate::fastpath) fn decapsulate(
     find_place(asm, maps, layout, AT);
     unless_equal(asm, (R10, AT), (R8, 0), layout.tuple(), "ordinary");
     read_entry(asm, maps, layout);
-    asm.load(B2, R1, R10, AT + layout.way()).jump(If::Not, R1, Way::Pod as i32, "ordinary");
+    asm.load(B4, R1, R10, AT + layout.way()).jump(If::Not, R1, Way::Pod as i32, "ordinary");
     asm.load(B8, R1, R10, AT_NEEDS_DEVICE).jump(If::Not, R1, 0, "hold");
     asm.load(B8, R0, R8, layout.outer());
     jump_by_age(asm, If::Less, HOLD, "ordinary");
@@ -115,12 +115,8 @@ fn judge_outer(asm: &mut Asm) {
 
 /// Goes to "ordinary" unless the flow's answers go to the outer source, from the outer destination.
 fn unless_answered_there(asm: &mut Asm, maps: Maps, layout: Layout) {
-    let (leaving, address) = (AT + layout.tuple(), layout.addresses / 2);
-    for (to, from) in [(0, 1), (1, 0)] {
-        copy(asm, (R10, AT_ANSWERS + to * address), (R10, leaving + from * address), address);
-        asm.load(B2, R1, R10, leaving + layout.addresses + 2 * from);
-        asm.store(B2, R10, AT_ANSWERS + layout.addresses + 2 * to, R1);
-    }
+    let leaving = AT + layout.tuple();
+    copy_reversed(asm, layout, AT_ANSWERS, leaving);
     asm.load(B4, R1, R10, AT + layout.device()).alu(Alu::And, R1, UDP_BIT);
     asm.load(B4, R2, R10, leaving + layout.device()).alu(Alu::Or, R1, R2);
     asm.store(B4, R10, AT_ANSWERS + layout.device(), R1);

@@ -3,32 +3,31 @@
 use weft_proto::names::VNI;
 
 use super::{
-    ARRIVAL_KEY, AT, AT_REST, COARSE_TIME, DEVICE, INCOMING_DEVICE, MARK, Maps, NEXT, Side,
-    TUNNEL_OVER_IPV6, UDP_HEADER, copy, copy_words, find_frame, find_place, hash, look_up,
-    read_tuple, unless_equal, unless_valid,
+    ARRIVAL_KEY, AT, AT_REST, COARSE_TIME, DEVICE, INCOMING_DEVICE, MARK, Maps, NEXT, PRIORITY,
+    Side, TUNNEL_OVER_IPV6, UDP_HEADER, copy, copy_reversed, copy_words, find_frame, find_place,
+    hash, look_up, read_tuple, unless_equal, unless_valid,
 };
-use crate::fastpath::asm::Size::{B2, B4, B8};
+use crate::fastpath::asm::Size::{B4, B8};
 use crate::fastpath::asm::{Alu, Asm, If, R0, R1, R2, R3, R4, R6, R7, R8, R9, R10};
 use crate::fastpath::layout::{ETHERTYPE, FRESH, IP, Layout, State, Way, nanoseconds};
-use crate::firewall::fast_path::{PLAIN, TRANSLATED};
+use crate::firewall::fast_path::LEARN_PRIORITY;
 
 /// The program.
 pub(in crate::fastpath) fn learn(maps: Maps, layout: Layout, side: Side) -> Vec<[u8; 8]> {
     let asm = &mut Asm::default();
     let leaving = AT + layout.tuple();
+    let signal = LEARN_PRIORITY.cast_signed();
     asm.mov(R6, R1)
-        .load(B4, R1, R6, MARK)
-        .mov(R2, 0)
-        .jump(If::Equal, R1, PLAIN.cast_signed(), "marked")
-        .jump(If::Not, R1, TRANSLATED.cast_signed(), "ordinary")
-        .mov(R2, 1)
-        .label("marked")
-        .store(B2, R10, AT + layout.translated(), R2)
+        .load(B4, R0, R6, PRIORITY)
+        .jump(If::Not, R0, signal, "parse")
         .mov(R1, 0)
-        .store(B4, R6, MARK, R1);
+        .store(B4, R6, PRIORITY, R1)
+        .label("parse");
     find_frame(asm, layout.ports() + UDP_HEADER, "other");
     read_tuple(asm, layout, leaving, (R6, INCOMING_DEVICE));
-    asm.jump(If::Not, R9, 0, "ordinary");
+    asm.jump(If::Not, R9, 0, "state change").jump(If::Not, R0, signal, "ordinary");
+    // The fast path would lose a mark that another program has set.
+    asm.load(B4, R1, R6, MARK).jump(If::Not, R1, 0, "ordinary");
     read_arrival(asm, maps, layout);
     copy(asm, (R10, leaving + layout.device()), (R6, DEVICE), 4);
     copy(asm, (R10, AT + layout.macs()), (R7, 0), ETHERTYPE);
@@ -43,11 +42,23 @@ pub(in crate::fastpath) fn learn(maps: Maps, layout: Layout, side: Side) -> Vec<
         Side::Tunnel => read_tunnel(asm, layout),
     }
     // Not while something changes: the packet may have been judged before.
-    asm.store(B2, R10, AT + layout.way(), R9).call(COARSE_TIME).mov(R9, R0);
+    asm.store(B4, R10, AT + layout.way(), R9).call(COARSE_TIME).mov(R9, R0);
     unless_valid(asm, maps);
     asm.store(B8, R10, AT + layout.learned(), R9);
     write_entry(asm, maps, layout);
+    asm.go("ordinary").label("state change");
+    invalidate_reverse_flow(asm, maps, layout);
     asm.label("other").label("ordinary").exit(NEXT).build()
+}
+
+/// Sends the answer to a SYN, FIN or RST through the slow path. Conntrack must see it: without the ACK
+/// of a FIN, a half-closed connection stays in `FIN_WAIT` and expires early.
+fn invalidate_reverse_flow(asm: &mut Asm, maps: Maps, layout: Layout) {
+    copy_reversed(asm, layout, AT, AT + layout.tuple());
+    copy(asm, (R10, AT + layout.device()), (R6, DEVICE), 4);
+    find_place(asm, maps, layout, AT);
+    unless_equal(asm, (R10, AT), (R8, 0), layout.tuple(), "ordinary");
+    asm.mov(R1, 0).store(B8, R8, layout.learned(), R1);
 }
 
 /// The key is that of the last arrival. If that was another packet, as after a queue, or if a rule has
@@ -59,10 +70,7 @@ fn read_arrival(asm: &mut Asm, maps: Maps, layout: Layout) {
     copy_words(asm, (R10, AT), (R8, ARRIVAL_KEY), layout.tuple());
     unless_equal(asm, (R8, 0), (R7, IP), 4, "ordinary");
     unless_equal(asm, (R8, 4), (R7, layout.ports() + 4), 4, "ordinary");
-    unless_equal(asm, (R10, AT + layout.device()), (R10, leaving + layout.device()), 4, "ordinary");
-    asm.load(B2, R1, R10, AT + layout.translated()).jump(If::Not, R1, 0, "arrived");
-    unless_equal(asm, (R10, AT), (R10, leaving), layout.device(), "ordinary");
-    asm.label("arrived");
+    unless_equal(asm, (R10, AT), (R10, leaving), layout.tuple(), "ordinary");
 }
 
 /// `R9` becomes the way into the packet's tunnel, and the entry gets its other end.

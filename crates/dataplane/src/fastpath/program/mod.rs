@@ -2,10 +2,10 @@
 //!
 //! [`take`] looks at what comes in from a pod or a tunnel: a packet of a known flow goes straight to
 //! where it goes. [`learn`] looks at what leaves by the ordinary way, and enters the flow if a rule of
-//! ours has marked the packet. Whatever either does not know goes on as if there were no program.
+//! ours has selected the packet. Whatever either does not know goes on as if there were no program.
 //!
-//! A service's packet leaves with other addresses than it came with. So `take` keeps the key of the
-//! last packet that it let pass on each processor, the *arrival*, and `learn` finds it there.
+//! A rule may change a packet on its way, which `take` would not repeat. So `take` keeps the key of the
+//! last packet that it let pass on each processor, the *arrival*, and `learn` compares with it.
 //!
 //! Two more are on the device between the nodes, and let small packets skip the tunnel's device as well:
 //! [`encapsulate`] and [`decapsulate`].
@@ -143,6 +143,16 @@ fn copy(asm: &mut Asm, to: (Reg, i16), from: (Reg, i16), length: i16) {
 fn copy_words(asm: &mut Asm, to: (Reg, i16), from: (Reg, i16), length: i16) {
     for at in (0..length).step_by(8) {
         asm.load(B8, R1, from.0, from.1 + at).store(B8, to.0, to.1 + at, R1);
+    }
+}
+
+/// Copies the addresses and ports of a tuple on the stack, with source and destination swapped. Uses `R1`.
+fn copy_reversed(asm: &mut Asm, layout: Layout, to: i16, from: i16) {
+    let address = layout.addresses / 2;
+    for (end, other) in [(0, 1), (1, 0)] {
+        copy(asm, (R10, to + end * address), (R10, from + other * address), address);
+        asm.load(B2, R1, R10, from + layout.addresses + 2 * other);
+        asm.store(B2, R10, to + layout.addresses + 2 * end, R1);
     }
 }
 

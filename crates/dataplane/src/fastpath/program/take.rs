@@ -16,11 +16,8 @@ use crate::fastpath::layout::{CHECKSUM, ETHERTYPE, FRAGMENT, FRESH, IP, Layout, 
 
 /// Functions of the kernel.
 const STORE_BYTES: i32 = 9;
-const REPLACE_IP_CHECKSUM: i32 = 10;
-const REPLACE_TRANSPORT_CHECKSUM: i32 = 11;
 const SET_TUNNEL_KEY: i32 = 21;
 pub(super) const REDIRECT: i32 = 23;
-const CHECKSUM_DIFFERENCE: i32 = 28;
 const CHANGE_TYPE: i32 = 32;
 const REDIRECT_BY_ROUTE: i32 = 152;
 const REDIRECT_PEER: i32 = 155;
@@ -39,10 +36,7 @@ pub(in crate::fastpath) fn take(maps: Maps, layout: Layout, vxlan_port: u16) -> 
     unless_equal(asm, (R10, AT), (R8, 0), layout.tuple(), "ordinary");
     asm.jump(If::Not, R9, 0, "turn");
     read_entry(asm, maps, layout);
-    asm.load(B1, R9, R7, layout.hop_limit)
-        .jump(If::Less, R9, 2, "ordinary")
-        .load(B2, R1, R10, AT + layout.way())
-        .jump(If::Equal, R1, Way::Pod as i32, "fits");
+    asm.load(B1, R9, R7, layout.hop_limit).jump(If::Less, R9, 2, "ordinary");
     unless_fitting(asm, maps, layout);
     asm.label("fits");
     forward(asm, layout);
@@ -85,16 +79,18 @@ pub(super) fn forward(asm: &mut Asm, layout: Layout) {
     asm.load(B4, R1, R6, LENGTH).alu(Alu::Sub, R1, i32::from(IP));
     asm.atomic_add(R8, layout.bytes(), R1);
     rewrite(asm, layout);
-    asm.load(B2, R1, R10, AT + layout.translated()).jump(If::Equal, R1, 0, "forwarded");
-    translate(asm, layout);
-    asm.label("forwarded");
 }
 
-/// Who sends more than the tunnel takes must hear of it: such packets go to "ordinary".
+/// Packets above the MTU of the tunnel, or of the pods, take the slow path, which fragments them or
+/// answers with ICMP "too big".
 /// (The kernel's own function for this is for programs under the GPL only.)
 fn unless_fitting(asm: &mut Asm, maps: Maps, layout: Layout) {
-    asm.map_value(R5, maps.state)
-        .load(B8, R5, R5, State::Mtu as i16)
+    asm.map_value(R2, maps.state)
+        .load(B8, R5, R2, State::PodMtu as i16)
+        .load(B4, R1, R10, AT + layout.way())
+        .jump(If::Equal, R1, Way::Pod as i32, "mtu")
+        .load(B8, R5, R2, State::Mtu as i16)
+        .label("mtu")
         .load(B4, R1, R6, SEGMENT)
         .jump(If::Not, R1, 0, "segments")
         .load(B4, R1, R6, LENGTH)
@@ -152,40 +148,9 @@ fn rewrite(asm: &mut Asm, layout: Layout) {
     store(asm, 0, AT_REST, layout.source, 0);
 }
 
-/// Gives a packet of TCP the addresses and ports that it leaves with.
-fn translate(asm: &mut Asm, layout: Layout) {
-    const PSEUDO_HEADER: i32 = 0x10;
-    let (old, new, length) = (AT, AT + layout.tuple(), layout.addresses);
-    let tcp_checksum = layout.tcp_checksum();
-    asm.address(R1, R10, old)
-        .mov(R2, i32::from(length))
-        .address(R3, R10, new)
-        .mov(R4, i32::from(length))
-        .mov(R5, 0)
-        .call(CHECKSUM_DIFFERENCE)
-        .mov(R9, R0);
-    let add_difference = |asm: &mut Asm, function, at: i16, flags: i32| {
-        asm.mov(R1, R6).mov(R2, i32::from(at)).mov(R3, 0).mov(R4, R9).mov(R5, flags).call(function);
-    };
-    if layout.family == Family::V4 {
-        store(asm, layout.source, new, length + 4, 0);
-        add_difference(asm, REPLACE_IP_CHECKSUM, CHECKSUM, 0);
-    } else {
-        store(asm, layout.source, new, length, RECOMPUTE_CHECKSUM);
-        store(asm, layout.ports(), new + length, 4, 0);
-    }
-    add_difference(asm, REPLACE_TRANSPORT_CHECKSUM, tcp_checksum, PSEUDO_HEADER);
-    asm.mov(R1, R6)
-        .mov(R2, i32::from(tcp_checksum))
-        .load(B4, R3, R10, old + length)
-        .load(B4, R4, R10, new + length)
-        .mov(R5, 4)
-        .call(REPLACE_TRANSPORT_CHECKSUM);
-}
-
 /// Ends the program: the packet goes the way of the entry.
 fn send(asm: &mut Asm, maps: Maps, layout: Layout, vxlan_port: u16) {
-    asm.load(B2, R9, R10, AT + layout.way())
+    asm.load(B4, R9, R10, AT + layout.way())
         .jump(If::Equal, R9, Way::Pod as i32, "pod")
         .jump(If::Equal, R9, Way::Routed as i32, "routed")
         .jump(If::Equal, R9, Way::Tunnel6 as i32, "device");

@@ -1,0 +1,105 @@
+//! Pods differ in their MTU after a migration, or after a change of `MTU` or `ENCRYPTION`. A packet that
+//! is too big for its destination must take the slow path.
+
+use std::fs::Permissions;
+use std::net::{SocketAddr, UdpSocket};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::PermissionsExt;
+
+use anyhow::ensure;
+use nix::libc;
+use weft_lab::netns::Netns;
+use weft_tests::{Cluster, Node, PATIENCE, Result, wait_until};
+
+use super::{PORT, count_forwarded, forwarded, wait_programs};
+
+const SMALL_MTU: &str = "1300";
+/// A UDP payload that fits the tunnel, but not a pod with [`SMALL_MTU`].
+pub(super) const OVERSIZE: usize = 1350;
+
+/// Restarts an agent with a kernel release of 6.1, so that it builds the programs for Linux before 6.7.
+pub(super) fn restart_as_linux_6_1(cluster: &mut Cluster, number: usize) -> Result {
+    let (release, wrapper) =
+        (cluster.directory().join("osrelease"), cluster.programs().join("agent-6.1"));
+    std::fs::write(&release, "6.1.0\n")?;
+    let node = cluster.node_mut(number);
+    let script = format!(
+        "#!/bin/sh\nexec unshare --mount --propagation slave sh -ec '
+            for file in /proc/sys/kernel/osrelease /proc/version_signature; do
+                [ ! -e $file ] || mount --bind {} $file
+            done
+            exec \"$0\" \"$@\"' {} \"$@\"\n",
+        release.display(),
+        node.spec().exe.display()
+    );
+    std::fs::write(&wrapper, script)?;
+    std::fs::set_permissions(&wrapper, Permissions::from_mode(0o755))?;
+    node.spec_mut().exe = wrapper;
+    node.restart().map(drop)
+}
+
+/// Gives both ends of a pod's veth the small MTU.
+pub(super) fn shrink_mtu(node: &Node, pod: &Netns, host_end: &str) -> Result {
+    pod.exec(&["ip", "link", "set", "eth0", "mtu", SMALL_MTU])?;
+    node.exec(&["ip", "link", "set", host_end, "mtu", SMALL_MTU]).map(drop)
+}
+
+/// Makes the socket ignore the pod's cached path MTU, so that sockets do not affect each other. Routers
+/// may fragment its IPv4 packets unless `dont_fragment` is set.
+#[allow(unsafe_code, reason = "nix does not have this socket option")]
+pub(super) fn ignore_path_mtu(socket: &UdpSocket, dont_fragment: bool) -> std::io::Result<()> {
+    let (level, option, value) = match (socket.local_addr()?.is_ipv6(), dont_fragment) {
+        (true, _) => (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, libc::IPV6_PMTUDISC_PROBE),
+        (false, true) => (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_PROBE),
+        (false, false) => (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_OMIT),
+    };
+    let (pointer, size) = ((&raw const value).cast(), size_of_val(&value) as libc::socklen_t);
+    // SAFETY: the socket is open, and the pointer is to an int of that size that outlives the call.
+    let result = unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, pointer, size) };
+    if result == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
+}
+
+#[test]
+fn a_datagram_above_the_pods_mtu_is_fragmented_or_reported() -> Result {
+    let mut cluster = Cluster::builder().nodes(2).range("10.32.0.0/12,fd00:10::/48").start()?;
+    restart_as_linux_6_1(&mut cluster, 1)?;
+    let (clients, servers) = (cluster.add_pods(1)?, cluster.add_pods(1)?);
+    cluster.assert_reachable(&[&clients[..], &servers[..]].concat())?;
+    for (node, server) in cluster.nodes().iter().zip(&servers) {
+        shrink_mtu(node, &server.netns(), &server.host_end())?;
+        count_forwarded(node)?;
+        wait_programs(node)?;
+        for client in &clients {
+            for (family, dont_fragment) in [(0, false), (0, true), (1, true)] {
+                let address = server.result.addresses()[family].addr();
+                let at = SocketAddr::new(address, PORT);
+                let receiver = server.netns().run(|| UdpSocket::bind(at))??;
+                let own = client.result.addresses()[family].addr();
+                let sender = client.netns().run(|| UdpSocket::bind((own, 0)))??;
+                sender.connect(at)?;
+                receiver.connect(sender.local_addr()?)?;
+                ignore_path_mtu(&sender, dont_fragment)?;
+                [&sender, &receiver]
+                    .iter()
+                    .try_for_each(|end| end.set_read_timeout(Some(PATIENCE)))?;
+                wait_until("small datagrams to skip the stack", PATIENCE, || {
+                    let before = forwarded(node, address)?;
+                    for (from, to) in [(&sender, &receiver), (&receiver, &sender)].repeat(50) {
+                        from.send(b"x")?;
+                        to.recv(&mut [0])?;
+                    }
+                    Ok(forwarded(node, address)? == before)
+                })?;
+                let mut datagram = [0; OVERSIZE];
+                sender.send(&datagram)?;
+                if dont_fragment {
+                    let error = sender.recv(&mut datagram).map_err(|error| error.raw_os_error());
+                    ensure!(error == Err(Some(libc::EMSGSIZE)), "{own} to {at}: {error:?}");
+                } else {
+                    ensure!(receiver.recv(&mut datagram)? == OVERSIZE, "{own} to {at}: truncated");
+                }
+            }
+        }
+    }
+    Ok(())
+}
