@@ -3,6 +3,7 @@
 
 mod cards;
 mod closing;
+mod differential;
 mod marks;
 mod mtu;
 mod others;

@@ -1,0 +1,218 @@
+//! Runs the actions of one history, and records what its client and server observe.
+
+use std::io::{self, ErrorKind};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::ops::RangeInclusive;
+use std::os::fd::{AsFd, AsRawFd};
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use nix::errno::Errno;
+use nix::sys::socket::{
+    AddressFamily, SockFlag, SockType, SockaddrStorage, bind, connect, setsockopt, socket, sockopt,
+};
+use weft_lab::netns::Netns;
+use weft_tests::policy_lab::LabPod;
+use weft_tests::{PATIENCE, Result, wait_until};
+
+use super::connection::{Connection, wait_readable};
+use super::plan::{Action, HistoryPlan, Side};
+use super::testbed::{Testbed, service_address};
+use crate::fast_path::mtu::ignore_path_mtu;
+
+/// How long a packet that should arrive may take on a busy machine.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a history waits for a packet that the policy denies.
+const DENIED_TIMEOUT: Duration = Duration::from_millis(500);
+const FIRST_CLIENT_PORT: u16 = 20_000;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Record {
+    round: usize,
+    action: Action,
+    pub outcome: std::result::Result<Observation, String>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Observation {
+    Done,
+    /// Which of the history's servers has accepted, and the client port that it sees.
+    Connected {
+        server: usize,
+        client_port: u16,
+    },
+}
+
+pub(super) struct History<'a> {
+    plan: &'a HistoryPlan,
+    client: (Netns, SocketAddr),
+    servers: [(Netns, SocketAddr); 2],
+    target: SocketAddr,
+    listeners: Vec<TcpListener>,
+    connection: Option<Connection>,
+    records: Vec<Record>,
+}
+
+impl<'a> History<'a> {
+    pub(super) fn new(plan: &'a HistoryPlan, testbed: &Testbed) -> Result<Self> {
+        let setup = plan.setup;
+        let end = |pod: &LabPod, port| {
+            let address = pod.addresses()[usize::from(setup.ipv6)];
+            (Netns::named(&pod.plan.netns), SocketAddr::new(address, port))
+        };
+        // Each history has a hundred client ports.
+        let client =
+            end(&testbed.clients[setup.client], FIRST_CLIENT_PORT + setup.port % 100 * 100);
+        let servers = setup.servers.map(|server| end(&testbed.servers[server], setup.port));
+        let service = SocketAddr::new(service_address(setup.ipv6)?, setup.port);
+        let target = if setup.via_service { service } else { servers[0].1 };
+        let mut listeners = Vec::new();
+        for (netns, address) in servers.iter().filter(|_| !setup.udp) {
+            listeners.push(netns.run(|| TcpListener::bind(address))??);
+        }
+        Ok(Self { plan, client, servers, target, listeners, connection: None, records: Vec::new() })
+    }
+
+    pub(super) fn into_records(self) -> Vec<Record> {
+        self.records
+    }
+
+    pub(super) fn run_round(
+        &mut self,
+        round: usize,
+        denied: Option<&RangeInclusive<u16>>,
+    ) -> Result {
+        if denied.is_some_and(|ports| ports.contains(&self.plan.setup.port)) {
+            let action =
+                if self.connection.is_some() { Action::AwaitDenial } else { Action::Connect };
+            return self.step(round, action, DENIED_TIMEOUT);
+        }
+        for action in &self.plan.rounds[round] {
+            if self.connection.is_none() && *action != Action::Connect {
+                self.step(round, Action::Connect, DELIVERY_TIMEOUT)?;
+            }
+            self.step(round, *action, DELIVERY_TIMEOUT)?;
+        }
+        Ok(())
+    }
+
+    fn step(&mut self, round: usize, action: Action, timeout: Duration) -> Result {
+        let outcome = match (action, self.connection.take()) {
+            (Action::Connect, previous) => {
+                drop(previous);
+                if self.plan.setup.udp {
+                    self.connect_udp(timeout)?
+                } else {
+                    self.connect_tcp(timeout)?
+                }
+            }
+            (_, Some(connection)) => {
+                act(connection, action, self.records.len(), timeout).map(|connection| {
+                    self.connection = connection;
+                    Observation::Done
+                })
+            }
+            (_, None) => Err(ErrorKind::NotConnected.into()),
+        };
+        // What conntrack retains of a broken connection depends on timing, so its port is not reused.
+        if outcome.is_err() || action == Action::AwaitDenial {
+            let port = self.client.1.port();
+            self.client.1.set_port(port + 1);
+        }
+        self.records.push(Record {
+            round,
+            action,
+            outcome: outcome.map_err(|error| error.to_string()),
+        });
+        Ok(())
+    }
+
+    /// The outer error is a failure of the test itself; the inner one is an observation.
+    fn connect_tcp(&mut self, timeout: Duration) -> Result<io::Result<Observation>> {
+        let (netns, own) = &self.client;
+        let family = if own.is_ipv6() { AddressFamily::Inet6 } else { AddressFamily::Inet };
+        let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+        let client = TcpStream::from(netns.run(|| socket(family, SockType::Stream, flags, None))??);
+        setsockopt(&client, sockopt::ReuseAddr, &true)?;
+        bind(client.as_raw_fd(), &SockaddrStorage::from(*own))?;
+        wait_until("the previous connection to release its port", PATIENCE, || {
+            let started = connect(client.as_raw_fd(), &SockaddrStorage::from(self.target));
+            Ok(started != Err(Errno::EADDRNOTAVAIL))
+        })?;
+        let accept = || {
+            let sockets = [self.listeners[0].as_fd(), self.listeners[1].as_fd(), client.as_fd()];
+            let server = wait_readable(&sockets, timeout)?;
+            let Some(listener) = self.listeners.get(server) else {
+                return Err(client.take_error()?.unwrap_or_else(|| ErrorKind::InvalidData.into()));
+            };
+            let (accepted, peer) = listener.accept()?;
+            client.set_nonblocking(false)?;
+            let ends = [client, accepted];
+            ends.iter().try_for_each(|end| end.set_nodelay(true))?;
+            self.connection = Some(Connection::Tcp { ends, shut_down: None });
+            Ok(Observation::Connected { server, client_port: peer.port() })
+        };
+        Ok(accept())
+    }
+
+    fn connect_udp(&mut self, timeout: Duration) -> Result<io::Result<Observation>> {
+        let open = |(netns, address): &(Netns, SocketAddr)| -> Result<UdpSocket> {
+            // A process that another thread is starting holds the previous socket until its exec.
+            let mut socket = None;
+            wait_until("the previous socket to release its port", PATIENCE, || {
+                socket = Some(netns.run(|| UdpSocket::bind(address))??);
+                Ok(true)
+            })?;
+            let socket = socket.context("no socket")?;
+            ignore_path_mtu(&socket, self.plan.setup.dont_fragment)?;
+            Ok(socket)
+        };
+        let (client, mut servers) =
+            (open(&self.client)?, vec![open(&self.servers[0])?, open(&self.servers[1])?]);
+        let accept = || {
+            client.connect(self.target)?;
+            client.send(b"?")?;
+            let server = wait_readable(&[servers[0].as_fd(), servers[1].as_fd()], timeout)?;
+            let accepted = servers.swap_remove(server);
+            let (_, peer) = accepted.recv_from(&mut [0])?;
+            accepted.connect(peer)?;
+            self.connection = Some(Connection::Udp([client, accepted]));
+            Ok(Observation::Connected { server, client_port: peer.port() })
+        };
+        Ok(accept())
+    }
+}
+
+/// Performs an action. Returns the connection unless the action has ended it.
+fn act(
+    connection: Connection,
+    action: Action,
+    salt: usize,
+    timeout: Duration,
+) -> io::Result<Option<Connection>> {
+    let message = |bytes: usize| (0..bytes).map(|at| (at + salt) as u8).collect::<Vec<_>>();
+    match action {
+        Action::Connect => {}
+        Action::Exchange { first, count, bytes } => {
+            let message = message(bytes);
+            for from in [first, first.peer()].into_iter().cycle().take(count) {
+                connection.transfer(from, &message, timeout)?;
+            }
+        }
+        Action::Send { from, bytes } => connection.transfer(from, &message(bytes), timeout)?,
+        Action::Shutdown(side) => return connection.shutdown(side, timeout),
+        Action::Reset(side) => return connection.reset(side, timeout).map(|()| None),
+        Action::AwaitDenial => {
+            let deadline = Instant::now() + PATIENCE;
+            while Instant::now() < deadline {
+                let exchange = |from| connection.transfer(from, b"?", timeout);
+                if [Side::Client, Side::Server].into_iter().try_for_each(exchange).is_err() {
+                    return Ok(None);
+                }
+                std::thread::sleep(Duration::from_millis(20));
+            }
+            return Err(io::Error::other("the policy has not ended the connection"));
+        }
+    }
+    Ok(Some(connection))
+}

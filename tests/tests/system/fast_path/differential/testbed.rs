@@ -1,0 +1,160 @@
+//! The cluster on which histories run: two dual-stack nodes with isolated pods of different MTUs.
+
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use serde_json::json;
+use weft_lab::netns::Netns;
+use weft_lab::pods::IFNAME;
+use weft_proto::names::host_ifname;
+use weft_tests::apiserver::objects;
+use weft_tests::policy_lab::{LabPod, PolicyLab};
+use weft_tests::{Node, Result};
+
+use super::plan::{Batch, CLIENTS, Event, SERVERS};
+use crate::fast_path::closing::disable_tail_loss_probes;
+use crate::fast_path::marks::route_by_marks;
+use crate::fast_path::mtu::{restart_as_linux_6_1, shrink_mtu};
+use crate::fast_path::{SERVICE, count_forwarded, forwarded, wait_programs};
+
+const NAMESPACE: &str = "histories";
+const IDLE_PERIOD: Duration = Duration::from_secs(9);
+/// The conntrack timeouts that a correct entry of an idle connection never has. They expire during
+/// [`IDLE_PERIOD`].
+const SHORT_TIMEOUTS: [&str; 3] =
+    ["tcp_timeout_fin_wait=8", "tcp_timeout_unacknowledged=8", "tcp_timeout_max_retrans=8"];
+/// These outlast a batch, so that no result depends on the speed of the machine.
+const LONG_TIMEOUTS: [&str; 4] = [
+    "tcp_timeout_close_wait=3600",
+    "tcp_timeout_close=600",
+    "udp_timeout=600",
+    "udp_timeout_stream=600",
+];
+
+pub(super) struct Testbed {
+    lab: PolicyLab,
+    pub clients: Vec<LabPod>,
+    pub servers: Vec<LabPod>,
+}
+
+pub(super) fn service_address(ipv6: bool) -> Result<IpAddr> {
+    Ok(if ipv6 { "fd00:96::a" } else { SERVICE }.parse()?)
+}
+
+impl Testbed {
+    /// Starts a cluster with this value of `FAST_PATH`. Node 1 has the programs for Linux before 6.7.
+    pub(super) fn start(fast_path: &str) -> Result<Self> {
+        let mut lab = PolicyLab::start(|builder| {
+            builder.nodes(2).range("10.32.0.0/12,fd00:10::/48").env("FAST_PATH", fast_path)
+        })?;
+        restart_as_linux_6_1(&mut lab.cluster, 1)?;
+        lab.api.put(&objects::namespace(NAMESPACE, &[]))?;
+        let clients = add_pods(&lab, "client", &CLIENTS)?;
+        let servers = add_pods(&lab, "server", &SERVERS)?;
+        for node in lab.cluster.nodes() {
+            prepare_node(node)?;
+            if fast_path == "auto" {
+                wait_programs(node)?;
+            }
+        }
+        let testbed = Self { lab, clients, servers };
+        // Replies pass only as long as conntrack knows their connection.
+        let isolated = json!({"podSelector": {}, "policyTypes": ["Ingress", "Egress"]});
+        testbed.lab.api.put(&objects::network_policy(NAMESPACE, "isolated", isolated))?;
+        let clients = json!({"matchLabels": {"role": "client"}});
+        let egress = json!({"podSelector": clients, "policyTypes": ["Egress"], "egress": [{}]});
+        testbed.lab.api.put(&objects::network_policy(NAMESPACE, "clients", egress))?;
+        testbed.deny(&(2..=2))?;
+        Ok(testbed)
+    }
+
+    pub(super) fn apply(&self, event: &Event, batch: &Batch) -> Result {
+        let mut nodes = self.lab.cluster.nodes().iter();
+        match event {
+            Event::SetEndpoints(which) => {
+                let rules = self.service_rules(batch, *which)?;
+                nodes.try_for_each(|node| node.exec(&["nft", &rules]).map(drop))
+            }
+            Event::Idle => {
+                std::thread::sleep(IDLE_PERIOD);
+                Ok(())
+            }
+            Event::Deny(ports) => self.deny(ports),
+            Event::Marks(rules, tool, ports) => {
+                nodes.try_for_each(|node| rules.install(node, *tool, ports))
+            }
+        }
+    }
+
+    /// Returns the packets that have taken the slow path, for each node and IP family.
+    pub(super) fn forwarded(&self) -> Result<Vec<u64>> {
+        let nodes = self.lab.cluster.nodes().iter();
+        nodes
+            .flat_map(|node| [false, true].map(|ipv6| forwarded(node, service_address(ipv6)?)))
+            .collect()
+    }
+
+    /// Opens all ports of the servers except these.
+    fn deny(&self, ports: &RangeInclusive<u16>) -> Result {
+        let allowed = ["TCP", "UDP"].map(|protocol| {
+            [(1, ports.start() - 1), (ports.end() + 1, u16::MAX)]
+                .map(|(first, last)| json!({"protocol": protocol, "port": first, "endPort": last}))
+        });
+        let servers = json!({"matchLabels": {"role": "server"}});
+        let spec = json!({"podSelector": servers, "ingress": [{"ports": allowed.concat()}]});
+        self.lab.api.put(&objects::network_policy(NAMESPACE, "servers", spec))?;
+        self.lab.converge_on(&[1, 2]).map(drop)
+    }
+
+    fn service_rules(&self, batch: &Batch, which: usize) -> Result<String> {
+        let mut rules = "flush chain inet kube-proxy services\n".to_owned();
+        for setup in batch.histories.iter().map(|plan| plan.setup).filter(|setup| setup.via_service)
+        {
+            let (family, service) =
+                (if setup.ipv6 { "ip6" } else { "ip" }, service_address(setup.ipv6)?);
+            let endpoint = self.servers[setup.servers[which]].addresses()[usize::from(setup.ipv6)];
+            rules += &format!(
+                "add rule inet kube-proxy services {family} daddr {service} meta l4proto {{ tcp, udp }} \
+                 th dport {} dnat {family} to {endpoint}\n",
+                setup.port
+            );
+        }
+        Ok(rules)
+    }
+}
+
+fn add_pods(lab: &PolicyLab, role: &str, pods: &[(usize, bool)]) -> Result<Vec<LabPod>> {
+    let add = |(index, &(node, small_mtu))| {
+        let name = format!("{role}{index}");
+        let uid = lab.bind(NAMESPACE, &name, node, &[("role", role)])?;
+        let pod = lab.attach(NAMESPACE, &name, node, &uid)?;
+        lab.running(NAMESPACE, &name, &pod)?;
+        let netns = Netns::named(&pod.plan.netns);
+        // Without TIME_WAIT, a port can be reused at once.
+        netns.run(|| std::fs::write("/proc/sys/net/ipv4/tcp_max_tw_buckets", "0"))??;
+        disable_tail_loss_probes(&netns)?;
+        if small_mtu {
+            shrink_mtu(
+                lab.cluster.node(node),
+                &netns,
+                &host_ifname(&pod.plan.container_id, IFNAME),
+            )?;
+        }
+        Ok(pod)
+    };
+    pods.iter().enumerate().map(add).collect()
+}
+
+fn prepare_node(node: &Node) -> Result {
+    for setting in SHORT_TIMEOUTS.iter().chain(&LONG_TIMEOUTS) {
+        node.exec(&["sysctl", "-w", &format!("net.netfilter.nf_conntrack_{setting}")])?;
+    }
+    let kube_proxy = "table inet kube-proxy {
+        chain services { type nat hook prerouting priority dstnat; }
+        chain forward { type filter hook forward priority -5; ct state invalid drop; }
+    }";
+    node.exec(&["nft", kube_proxy])?;
+    route_by_marks(node)?;
+    count_forwarded(node)
+}
