@@ -60,6 +60,18 @@ impl Rule {
         self.connection(CT_MARK).equals(REG, &[0; 4])
     }
 
+    /// Matches a client's SYN that conntrack counts as part of an established connection. That happens
+    /// if the entry of an earlier connection between the same ports has outlived its RST.
+    pub fn tcp_reopening(self) -> Self {
+        const SYN_RST_ACK: u8 = 0x16;
+        const SYN: u8 = 0x02;
+        const ESTABLISHED: u32 = 1 << 1;
+        // Four bytes around the flags, which the kernel compares without a function call.
+        let flags = self.payload(BASE_TRANSPORT, 12, 4, REG).mask(REG, &[0, SYN_RST_ACK, 0, 0]);
+        let syn = flags.equals(REG, &[0, SYN, 0, 0]).l4proto(6).in_direction(false);
+        syn.connection(CT_STATE).mask(REG, &ESTABLISHED.to_ne_bytes()).differs(REG, &[0; 4])
+    }
+
     /// A TCP packet with RST.
     pub fn tcp_reset(self) -> Self {
         const RST: u8 = 0x04;

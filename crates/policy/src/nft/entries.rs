@@ -8,6 +8,8 @@
 //!          ─► cluster-egress4[source] / cluster-egress6[source]
 //! ```
 //!
+//! In `forward`, a SYN that reuses the conntrack entry of a reset connection does not count as established.
+//!
 //! `output` is for what kube-proxy's IPVS mode sends on to a pod: that leaves as if the node
 //! had made it, with the client's address, and is never forwarded.
 //!
@@ -81,8 +83,16 @@ fn judged(family: Family) -> Rule {
 }
 
 fn forward() -> Body {
+    // A new connection must not inherit the verdict of a reset one whose entry it reuses.
+    let reopening = Family::ALL.map(|family| {
+        Rule::default().tcp_reopening().family(family).verdict(GOTO, Some(&name("judge", family)))
+    });
     let established = Rule::default().established().verdict(ACCEPT, None);
-    body(FORWARD, 0, [established].into_iter().chain(Family::ALL.map(judged)).collect())
+    body(
+        FORWARD,
+        0,
+        reopening.into_iter().chain([established]).chain(Family::ALL.map(judged)).collect(),
+    )
 }
 
 fn output() -> Body {

@@ -46,7 +46,7 @@ fn set_endpoint(cluster: &Cluster, server: &Pod) -> Result {
 }
 
 /// Exchanges bytes until they bypass conntrack on `node`.
-fn exchange_until_fast(node: &Node, ends: &mut [TcpStream; 2]) -> Result {
+pub(super) fn exchange_until_fast(node: &Node, ends: &mut [TcpStream; 2]) -> Result {
     wait_until("packets to skip the forward hook", PATIENCE, || {
         let before = seen(node)?;
         for sender in [0, 1].repeat(50) {

@@ -22,6 +22,7 @@ use anyhow::{Context, bail, ensure};
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrIn, bind, connect, setsockopt, socket, sockopt,
 };
+use weft_lab::netns::Netns;
 use weft_lab::pods::{Call, Shim};
 use weft_tests::datagrams::Datagrams;
 use weft_tests::stream::{Steady, bulk, bulk_in};
@@ -75,10 +76,13 @@ fn serve(pod: &Pod) -> Result {
 
 /// A connection from a port of our choice, which others may have too.
 fn dial(pod: &Pod, to: SocketAddr) -> Result<TcpStream> {
-    let IpAddr::V4(own) = pod.address() else { bail!("no IPv4 address") };
+    dial_in(&pod.netns(), pod.address(), to)
+}
+
+fn dial_in(netns: &Netns, own: IpAddr, to: SocketAddr) -> Result<TcpStream> {
+    let IpAddr::V4(own) = own else { bail!("no IPv4 address") };
     let SocketAddr::V4(to) = to else { bail!("no IPv4 address") };
-    let socket: OwnedFd = pod
-        .netns()
+    let socket: OwnedFd = netns
         .run(|| socket(AddressFamily::Inet, SockType::Stream, SockFlag::SOCK_CLOEXEC, None))??;
     setsockopt(&socket, sockopt::ReuseAddr, &true)?;
     bind(socket.as_raw_fd(), &SockaddrIn::from(SocketAddrV4::new(own, CLIENT_PORT)))?;

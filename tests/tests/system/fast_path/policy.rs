@@ -1,11 +1,12 @@
 //! No packet is judged by an old policy, or taken for one of the pod before.
 
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
+use nix::errno::Errno;
 use serde_json::json;
 use weft_lab::netns::Netns;
 use weft_tests::apiserver::objects;
@@ -14,7 +15,8 @@ use weft_tests::policy_lab::{LabPod, PolicyLab};
 use weft_tests::stream::Steady;
 use weft_tests::{PATIENCE, Result, wait_until};
 
-use super::{CLIENT_PORT, PORT, SERVICE, rules, seen, wait_fast};
+use super::closing::exchange_until_fast;
+use super::{CLIENT_PORT, PORT, SERVICE, abort, dial_in, rules, seen, wait_fast};
 
 #[test]
 fn a_policy_ends_what_takes_the_short_way() -> Result {
@@ -46,6 +48,42 @@ fn a_policy_ends_what_takes_the_short_way() -> Result {
             std::thread::sleep(Duration::from_secs(1));
             Ok(stream.echoed() == echoed)
         })?;
+    }
+    Ok(())
+}
+
+/// Conntrack takes the SYN of the next connection for a packet of the reset one.
+#[test]
+fn a_port_that_is_reused_after_a_reset_is_subject_to_the_current_policy() -> Result {
+    let lab = PolicyLab::start(|builder| builder.env("POLICY_ESTABLISHED", "keep"))?;
+    lab.api.put(&objects::namespace("shop", &[]))?;
+    let server = join(&lab, "server", 1, "server")?;
+    let clients = [join(&lab, "near", 1, "client")?, join(&lab, "far", 2, "client")?];
+    let (node, at) = (lab.cluster.node(1), SocketAddr::new(server.address, PORT));
+    rules(node, server.address)?;
+    let listener = Netns::named(&server.plan.netns).run(|| TcpListener::bind(at))??;
+    let set_ingress = |rules| {
+        let spec = json!({"podSelector": {"matchLabels": {"app": "server"}}, "ingress": rules});
+        lab.api.put(&objects::network_policy("shop", "server", spec))?;
+        lab.converge()
+    };
+    // First the client resets, then the server.
+    for (resetter, client) in clients.iter().enumerate() {
+        let netns = Netns::named(&client.plan.netns);
+        set_ingress(json!([{"ports": [{"port": PORT}]}]))?;
+        let mut ends = [dial_in(&netns, client.address, at)?, listener.accept()?.0];
+        exchange_until_fast(node, &mut ends)?;
+        abort(&ends[resetter])?;
+        ends.rotate_left(resetter);
+        let [reset, peer] = ends;
+        drop(reset);
+        wait_until("the reset", PATIENCE, || Ok(peer.take_error()?.is_some()))?;
+        drop(peer);
+        set_ingress(json!([]))?;
+        netns.run(|| std::fs::write("/proc/sys/net/ipv4/tcp_syn_retries", "1"))??;
+        let error = dial_in(&netns, client.address, at).err();
+        let errno = error.as_ref().and_then(|error| error.downcast_ref::<Errno>());
+        ensure!(errno == Some(&Errno::ETIMEDOUT), "a denied connection: {error:?}");
     }
     Ok(())
 }
