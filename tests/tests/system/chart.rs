@@ -1,5 +1,6 @@
 //! The Helm chart, rendered by Helm itself: the same objects as the manifest, with one's own values.
 
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::process::{Command, Stdio};
 
@@ -285,6 +286,19 @@ fn the_notes_warn_about_misspelled_variables() -> Result {
     ensure!(notes.contains("env.TZ is not a setting of weft.\n"), "{notes}");
     ensure!(notes.matches("WARNING").count() == typos.len() + 1, "{notes}");
     ensure!(env(&render(&values, "kube-system")?)?.contains(&("TZ".to_owned(), json!("UTC"))));
+    Ok(())
+}
+
+/// The notes would warn about a valid name that the schema lacks.
+#[test]
+fn the_schema_lists_exactly_the_variables_of_the_agent() -> Result {
+    let schema: Value = serde_json::from_str(&read(&format!("{CHART}/values.schema.json"))?)?;
+    let listed = schema["properties"]["env"]["properties"].as_object().context("no names")?;
+    let listed: BTreeSet<&str> = listed.keys().map(String::as_str).collect();
+    let known: BTreeSet<&str> =
+        VARS.iter().flat_map(|var| var.aliases.iter().chain([&var.name])).copied().collect();
+    let different: Vec<_> = listed.symmetric_difference(&known).collect();
+    ensure!(different.is_empty(), "add to or remove from values.schema.json: {different:?}");
     Ok(())
 }
 
