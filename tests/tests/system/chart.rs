@@ -275,6 +275,8 @@ fn the_notes_warn_about_misspelled_variables() -> Result {
         ("POD_CIDR", "IPALLOC_RANGE"),
         ("WEFT_MTU", "MTU"),
         ("MUT", "MTU"),
+        ("IFACE", "UPLINK"),
+        ("IP_MASQ", "MASQUERADE"),
     ];
     let values = typos.map(|(typo, _)| format!("{typo}: x")).join(", ");
     let values = format!("env: {{ {values}, TZ: UTC, WEAVE_MTU: 1400, FAST_PATH: auto }}");

@@ -14,7 +14,7 @@ WARNING: env.{{ $name }} is not a setting of weft.
 {{/* The name in `known` that `name` is probably a misspelling of, or nothing. */}}
 {{- define "weft.closestName" -}}
 {{- $typed := regexReplaceAll "^(WEFT|WEAVE)_|_" .name "" -}}
-{{- $synonyms := dict "PODCIDR" "IPALLOC_RANGE" "CLUSTERCIDR" "IPALLOC_RANGE" "PODSUBNET" "IPALLOC_RANGE" -}}
+{{- $synonyms := dict "PODCIDR" "IPALLOC_RANGE" "CLUSTERCIDR" "IPALLOC_RANGE" "PODSUBNET" "IPALLOC_RANGE" "IFACE" "UPLINK" "IPMASQ" "MASQUERADE" -}}
 {{- $best := get $synonyms $typed -}}
 {{- if not $best -}}
 {{- $limit := ternary 3 2 (ge (len $typed) 8) -}}
