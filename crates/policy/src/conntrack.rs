@@ -4,7 +4,7 @@
 //! for its reading.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
@@ -13,11 +13,16 @@ use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use weft_proto::Family;
 
 use crate::state::Protocol;
+use crate::tcp_reset::{PendingReset, reset_peers};
 use crate::verdict::Flow;
 use weft_host::linux;
 use weft_host::rate_limit::LogSampler;
 use weft_netlink::bypass::Bypass;
-use weft_netlink::codec::{Writer, attr, be16};
+use weft_netlink::codec::{Writer, attr, be16, ip};
+use weft_netlink::conntrack::attributes::{
+    CTA_IP_V4_DST, CTA_IP_V6_DST, CTA_PROTO_DST_PORT, CTA_PROTO_SRC_PORT, CTA_PROTOINFO,
+    CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE, CTA_TUPLE_IP, CTA_TUPLE_PROTO,
+};
 use weft_netlink::conntrack::{self, GET, Name, name, own_addresses, source};
 use weft_netlink::nft::batch::header;
 use weft_netlink::nft::expr::octets;
@@ -39,6 +44,32 @@ const TRIES: u32 = 5;
 /// Looks take at most a fifth of the time.
 const PAUSE: u32 = 4;
 const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// `TCP_CONNTRACK_ESTABLISHED`, `TCP_CONNTRACK_FIN_WAIT` and `TCP_CONNTRACK_CLOSE_WAIT`.
+const OPEN_TCP_STATES: [u8; 3] = [3, 4, 5];
+
+/// The addresses and ports of one direction of a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Tuple {
+    pub source: SocketAddr,
+    pub destination: SocketAddr,
+}
+
+impl Tuple {
+    /// Parses `CTA_TUPLE_ORIG` or `CTA_TUPLE_REPLY`. Protocols without ports get port 0.
+    fn parse(tuple: &[u8]) -> Option<Self> {
+        let (addresses, ports) = (attr(tuple, CTA_TUPLE_IP)?, attr(tuple, CTA_TUPLE_PROTO)?);
+        let to = attr(addresses, CTA_IP_V4_DST).or_else(|| attr(addresses, CTA_IP_V6_DST));
+        let port = |kind| attr(ports, kind).and_then(be16).unwrap_or(0);
+        Some(Self {
+            source: SocketAddr::new(source(tuple)?, port(CTA_PROTO_SRC_PORT)),
+            destination: SocketAddr::new(ip(to?)?, port(CTA_PROTO_DST_PORT)),
+        })
+    }
+
+    pub(crate) fn family(&self) -> Family {
+        Family::of(self.source.ip())
+    }
+}
 
 /// A connection as it was opened, after destination NAT.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,7 +79,19 @@ pub struct Entry {
     pub flow: Flow,
     /// A process of this node answers.
     pub to_node: bool,
+    /// The server's ingress rules deny the connection, so the server is a pod of this node.
+    pub(crate) denied_on_ingress: bool,
+    original: Tuple,
+    pub(crate) reply: Tuple,
+    is_open_tcp: bool,
     name: Name,
+}
+
+impl Entry {
+    /// Returns the tuple of the packets that the local pod of a denied connection sends.
+    fn local_tuple(&self) -> Tuple {
+        if self.denied_on_ingress { self.reply } else { self.original }
+    }
 }
 
 /// What to look for.
@@ -161,8 +204,13 @@ fn run(work: &Receiver<Job>, bypass: &dyn Bypass, judge: &Judge, told: &impl Fn(
             continue;
         }
         let pause = bypass.pause();
-        let ended = end(&job, judge);
+        let mut pending_reset = None;
+        let ended = end(&job, judge, &mut pending_reset);
         drop(pause);
+        let next_scan = Instant::now() + (began.elapsed() * PAUSE).min(PAUSE_MAX);
+        if let Some(pending_reset) = pending_reset {
+            pending_reset.reset_local_ends();
+        }
         let again = match ended {
             Ok((outcome, whole)) => {
                 tracing::debug!(?outcome, "connections looked at");
@@ -187,12 +235,16 @@ fn run(work: &Receiver<Job>, bypass: &dyn Bypass, judge: &Judge, told: &impl Fn(
             tries = TRIES;
         }
         // What comes meanwhile waits in the channel.
-        std::thread::sleep((began.elapsed() * PAUSE).min(PAUSE_MAX));
+        std::thread::sleep(next_scan.saturating_duration_since(Instant::now()));
     }
 }
 
 /// True with what came of it if the whole table was seen.
-fn end(job: &Job, judge: &Judge) -> Result<(Outcome, bool), Refused> {
+fn end(
+    job: &Job,
+    judge: &Judge,
+    pending_reset: &mut Option<PendingReset>,
+) -> Result<(Outcome, bool), Refused> {
     let mut route = Requests::open(NETLINK_ROUTE)?;
     let mut netfilter = Requests::open(NETLINK_NETFILTER)?;
     let own = own_addresses(&mut route)?;
@@ -205,11 +257,13 @@ fn end(job: &Job, judge: &Judge) -> Result<(Outcome, bool), Refused> {
         }
     }
     let whole = doomed.len() < MOST;
+    let is_denied = |e: &&Entry| !job.gone.contains(&e.from) && !job.gone.contains(&e.to);
+    let open_tcp = doomed.iter().filter(is_denied).filter(|entry| entry.is_open_tcp);
+    *pending_reset = reset_peers(open_tcp.map(Entry::local_tuple).collect());
     let names = doomed.iter().map(|entry| (Family::of(entry.from), &entry.name));
     (outcome.dropped, outcome.failed) = conntrack::end(&mut netfilter, names)?;
     if outcome.dropped > 0 {
-        let is_gone = |ip: &IpAddr| job.gone.contains(ip);
-        outcome.forbidden = doomed.iter().filter(|e| !is_gone(&e.from) && !is_gone(&e.to)).count();
+        outcome.forbidden = doomed.iter().filter(is_denied).count();
     }
     Ok((outcome, whole || outcome.dropped == 0))
 }
@@ -287,9 +341,6 @@ fn find_entries(
 pub fn parse(body: &[u8]) -> Option<Entry> {
     let (orig, reply) = (attr(body, 1)?, attr(body, 2)?);
     let name = name(body)?;
-    let from = source(orig)?;
-    // Answers come from where it really went.
-    let to = source(reply)?;
     let proto = attr(reply, 2)?;
     let number = *attr(proto, 1)?.first()?;
     let protocol = match number {
@@ -298,8 +349,21 @@ pub fn parse(body: &[u8]) -> Option<Entry> {
         132 => Some(Protocol::Sctp),
         _ => None,
     };
-    let port = attr(proto, 2).and_then(be16);
-    Some(Entry { from, to, flow: Flow { protocol, port: port.unwrap_or(0) }, to_node: false, name })
+    let (original, reply) = (Tuple::parse(orig)?, Tuple::parse(reply)?);
+    let tcp = attr(body, CTA_PROTOINFO).and_then(|info| attr(info, CTA_PROTOINFO_TCP));
+    let state = tcp.and_then(|tcp| attr(tcp, CTA_PROTOINFO_TCP_STATE)?.first());
+    Some(Entry {
+        from: original.source.ip(),
+        // Replies come from the destination after DNAT.
+        to: reply.source.ip(),
+        flow: Flow { protocol, port: reply.source.port() },
+        to_node: false,
+        denied_on_ingress: false,
+        original,
+        reply,
+        is_open_tcp: state.is_some_and(|state| OPEN_TCP_STATES.contains(state)),
+        name,
+    })
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ pub mod nft;
 pub mod objects;
 mod selector;
 pub mod state;
+mod tcp_reset;
 pub mod verdict;
 pub mod world;
 

@@ -11,6 +11,7 @@ pub const CTA_COUNTERS_ORIG: u16 = 9;
 pub const CTA_COUNTERS_REPLY: u16 = 10;
 pub const CTA_ID: u16 = 12;
 pub const CTA_ZONE: u16 = 18;
+pub const CTA_TIMESTAMP: u16 = 20;
 pub const CTA_MARK_MASK: u16 = 21;
 pub const CTA_LABELS: u16 = 22;
 pub const CTA_LABELS_MASK: u16 = 23;
@@ -25,3 +26,6 @@ pub const CTA_PROTOINFO_TCP_STATE: u16 = 1;
 /// Of the original direction, and of the reply.
 pub const CTA_PROTOINFO_TCP_FLAGS: [u16; 2] = [4, 5];
 pub const CTA_COUNTERS_BYTES: u16 = 2;
+pub const CTA_TIMESTAMP_START: u16 = 1;
+pub const CTA_IP_V4_DST: u16 = 2;
+pub const CTA_IP_V6_DST: u16 = 4;

@@ -8,4 +8,5 @@ pub mod nat;
 pub mod ndp;
 pub mod trace;
 pub mod tunnel;
+pub mod tuple;
 pub mod types;

@@ -5,13 +5,14 @@ use std::net::IpAddr;
 use weft_proto::Family;
 
 use super::model::{Key, Shape};
-use crate::state::{ChainId, Direction, Element, SetId, SetKind};
+use crate::conntrack::Tuple;
+use crate::state::{ChainId, Direction, Element, Protocol, SetId, SetKind};
 use weft_netlink::nft::expr::octets;
 use weft_netlink::nft::types::{IPV4, IPV6, PORT, PROTO, concat};
 
 pub(crate) const INTERVAL: u32 = 4;
 const MAP: u32 = 8;
-const TIMEOUT: u32 = 16;
+pub(crate) const TIMEOUT: u32 = 16;
 pub(crate) const DYNAMIC: u32 = 32;
 /// Ports that are counted one by one; the rest is counted together.
 pub(crate) const PORTS_COUNTED: u32 = 256;
@@ -100,6 +101,13 @@ pub(crate) fn pairs(family: Family) -> Shape {
     Shape { key_type, key: plain.key * 2, ..plain }
 }
 
+/// Returns the shape of a set of 5-tuples.
+pub(crate) fn tuples(family: Family) -> Shape {
+    let plain = addresses(family);
+    let key_type = concat(&[plain.key_type, plain.key_type, PROTO, PORT, PORT]);
+    Shape { key_type, key: plain.key * 2 + 12, ..plain }
+}
+
 /// Refused packets by protocol and port, filled by the kernel.
 pub(crate) fn refused_ports() -> Shape {
     Shape {
@@ -144,6 +152,17 @@ pub(crate) fn address_key(ip: IpAddr) -> Key {
 /// Key of an address paired with itself.
 pub(crate) fn pair_key(ip: IpAddr) -> Key {
     key(octets(ip).repeat(2))
+}
+
+/// Returns the key of a 5-tuple. Each field is padded to whole 4-byte registers.
+pub(crate) fn tuple_key(protocol: Protocol, Tuple { source, destination }: &Tuple) -> Key {
+    let mut bytes = [octets(source.ip()), octets(destination.ip())].concat();
+    bytes.extend([protocol as u8, 0, 0, 0]);
+    for port in [source.port(), destination.port()] {
+        bytes.extend(port.to_be_bytes());
+        bytes.extend([0; 2]);
+    }
+    key(bytes)
 }
 
 /// The address a key begins with, in sets that are no intervals.

@@ -1,9 +1,9 @@
 //! The base chains, by which packets come to the rest of the table.
 //!
 //! ```text
-//! forward: established? accept ─► judge4 / judge6
-//! output:  established or untracked? accept ─► TCP that goes on? lost ─► from the node itself?
-//!          accept ─► judge4 / judge6
+//! forward: established? accept ─► reply of an ended flow? drop ─► judge4 / judge6
+//! output:  established or untracked? accept ─► reply of an ended flow? drop ─► TCP that goes on?
+//!          lost ─► from the node itself? accept ─► judge4 / judge6
 //! input:   established or untracked? accept ─► TCP that goes on? lost
 //!          ─► cluster-egress4[source] / cluster-egress6[source]
 //! ```
@@ -23,6 +23,7 @@
 use weft_proto::Family;
 
 use super::elements::name;
+use super::ended_flows::drop_replies;
 use super::layout::{near_name, to_chain};
 use super::model::{Body, Desired};
 use crate::state::Slot;
@@ -88,17 +89,16 @@ fn forward() -> Body {
         Rule::default().tcp_reopening().family(family).verdict(GOTO, Some(&name("judge", family)))
     });
     let established = Rule::default().established().verdict(ACCEPT, None);
-    body(
-        FORWARD,
-        0,
-        reopening.into_iter().chain([established]).chain(Family::ALL.map(judged)).collect(),
-    )
+    let own = [established, drop_replies(Family::V4), drop_replies(Family::V6)];
+    body(FORWARD, 0, reopening.into_iter().chain(own).chain(Family::ALL.map(judged)).collect())
 }
 
 fn output() -> Body {
     let own = [
         // The packets of tunnels are untracked, and most of what a node sends.
         Rule::default().established_or_untracked().verdict(ACCEPT, None),
+        drop_replies(Family::V4),
+        drop_replies(Family::V6),
         Rule::default().tcp_not_opening().verdict(JUMP, Some(LOST)),
         Rule::default().source_local().verdict(ACCEPT, None),
     ];

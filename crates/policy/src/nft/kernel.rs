@@ -51,6 +51,12 @@ pub(crate) fn write_with(socket: &mut Requests, edit: &Edit, resets: bool) -> Re
         batch.remove_table();
         batch.add(NEWTABLE, F_CREATE, |_| {});
     }
+    add_edit(&mut batch, edit, resets);
+    batch.commit()
+}
+
+/// Adds the changes of sets and chains to a transaction.
+pub(crate) fn add_edit(batch: &mut Batch<'_>, edit: &Edit, resets: bool) {
     for ((name, shape), id) in edit.new_sets.iter().zip(1..) {
         batch.add(NEWSET, F_CREATE, |w| new_set(w, name, *shape, id));
     }
@@ -60,22 +66,22 @@ pub(crate) fn write_with(socket: &mut Requests, edit: &Edit, resets: bool) -> Re
     let mut pieces = Pieces::new(DELSETELEM, 0);
     for (set, keys) in &edit.remove {
         for key in keys {
-            pieces.put(&mut batch, set, |w| element(w, key, ""));
+            pieces.put(batch, set, |w| element(w, key, ""));
         }
     }
-    pieces.end(&mut batch);
+    pieces.end(batch);
     let mut pieces = Pieces::new(NEWSETELEM, F_CREATE);
     for (set, elements) in &edit.add {
         for (key, value) in elements {
-            pieces.put(&mut batch, set, |w| element(w, key, value));
+            pieces.put(batch, set, |w| element(w, key, value));
         }
     }
-    pieces.end(&mut batch);
+    pieces.end(batch);
     for name in edit.rewrite.keys().chain(&edit.old_chains) {
         batch.add(DELRULE, 0, |w| w.attr_str(2, name));
     }
     for (name, body) in edit.new_chains.iter().chain(&edit.rewrite) {
-        put_rules(&mut batch, name, body, resets);
+        put_rules(batch, name, body, resets);
     }
     for name in &edit.old_chains {
         batch.add(DELCHAIN, 0, |w| w.attr_str(3, name));
@@ -83,7 +89,6 @@ pub(crate) fn write_with(socket: &mut Requests, edit: &Edit, resets: bool) -> Re
     for name in &edit.old_sets {
         batch.add(DELSET, 0, |w| w.attr_str(2, name));
     }
-    batch.commit()
 }
 
 /// True if there is a table of that name.

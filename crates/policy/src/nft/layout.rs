@@ -25,6 +25,7 @@ use super::elements::{
     address_key, addresses, chain_name, counted, keys, limited, name, pair_key, pairs, port_keys,
     port_ranges, protocol_key, protocols, refused_ports, set_name, shape, verdicts, way,
 };
+use super::ended_flows;
 use super::entries::{LOST, lost, settle};
 use super::model::{Body, Desired, Elements, Key, Set, Shape};
 use crate::state::{
@@ -171,6 +172,8 @@ pub(crate) fn base() -> Desired {
             set(map_name(slot, family), verdicts(family), Elements::new());
         }
         set(near_name(family), addresses(family), Elements::new());
+        let (ended, shape) = ended_flows::set(family);
+        set(ended, shape, Elements::new());
     }
     set(REFUSED_PORTS.to_owned(), refused_ports(), Elements::new());
     let with_ports = WITH_PORTS.map(|proto| (protocol_key(proto), String::new())).into();

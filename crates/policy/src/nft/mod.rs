@@ -8,6 +8,7 @@
 //! [`layout`], [`model`] and [`track`] are pure; [`kernel`] reads and writes.
 
 pub(crate) mod elements;
+pub(crate) mod ended_flows;
 pub(crate) mod entries;
 pub(crate) mod hold;
 pub mod kernel;

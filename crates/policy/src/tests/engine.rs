@@ -24,11 +24,11 @@ pub(super) fn read<T: DeserializeOwned>(value: Value) -> T {
     serde_json::from_value(value).unwrap()
 }
 
-fn namespace() -> Change {
+pub(super) fn namespace() -> Change {
     Change::Namespace(read(json!({"metadata": {"name": "default"}})))
 }
 
-fn pod(n: usize, labels: &Value) -> Change {
+pub(super) fn pod(n: usize, labels: &Value) -> Change {
     Change::Pod(read(json!({
         "metadata": {"namespace": "default", "name": format!("p{n}"), "uid": format!("u{n}"), "labels": labels},
         "spec": {"nodeName": "node"},
@@ -69,7 +69,7 @@ fn local(n: usize) -> LocalPod {
     }
 }
 
-fn locals(numbers: &[usize]) -> Vec<LocalPod> {
+pub(super) fn locals(numbers: &[usize]) -> Vec<LocalPod> {
     numbers.iter().map(|n| local(*n)).collect()
 }
 

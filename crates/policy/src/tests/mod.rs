@@ -3,6 +3,7 @@
 
 mod churn;
 mod engine;
+mod open_connections;
 mod own_node;
 mod pure;
 mod rules;

@@ -144,11 +144,11 @@ pub(super) fn passes(from: &mut TcpStream, to: &mut TcpStream, expect: bool) -> 
     from.write_all(b"x").is_ok() && to.read_exact(&mut [0]).is_ok()
 }
 
-/// True if the next byte that is sent is answered with a reset.
+/// Returns true if the connection has been reset, or is reset when the next byte is sent.
 pub(super) fn is_reset(from: &mut TcpStream) -> bool {
     from.set_read_timeout(Some(PASSES)).unwrap();
-    let _ = from.write_all(b"x");
-    from.read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::ConnectionReset)
+    let result = from.write_all(b"x").and_then(|()| from.read(&mut [0]));
+    result.is_err_and(|error| error.kind() == ErrorKind::ConnectionReset)
 }
 
 fn any(v6: bool) -> IpAddr {

@@ -1,6 +1,7 @@
 //! No packet is judged by an old policy, or taken for one of the pod before.
 
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::io::{ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -84,6 +85,40 @@ fn a_port_that_is_reused_after_a_reset_is_subject_to_the_current_policy() -> Res
         let error = dial_in(&netns, client.address, at).err();
         let errno = error.as_ref().and_then(|error| error.downcast_ref::<Errno>());
         ensure!(errno == Some(&Errno::ETIMEDOUT), "a denied connection: {error:?}");
+    }
+    Ok(())
+}
+
+/// The client is on another node, behind that node's DNAT, and neither end sends anything more.
+#[test]
+fn a_policy_resets_both_ends_of_a_connection_through_a_service() -> Result {
+    let mut lab = PolicyLab::start(|builder| builder)?;
+    lab.api.put(&objects::namespace("shop", &[]))?;
+    let server = lab.add("shop", "server", 1, &[("app", "server")])?;
+    let client = lab.add("shop", "client", 2, &[("app", "client")])?;
+    rules(lab.cluster.node(2), server.address)?;
+    let at = SocketAddr::new(server.address, PORT);
+    let listener = Netns::named(&server.plan.netns).run(|| TcpListener::bind(at))??;
+    let service = SocketAddr::new(SERVICE.parse()?, 80);
+    for (app, direction) in [("server", "Ingress"), ("client", "Egress")] {
+        let netns = Netns::named(&client.plan.netns);
+        let mut ends =
+            [netns.run(|| TcpStream::connect_timeout(&service, PATIENCE))??, listener.accept()?.0];
+        // Enough packets for the fast path.
+        for turn in 0..400 {
+            ends[turn % 2].write_all(b"x")?;
+            ends[1 - turn % 2].read_exact(&mut [0])?;
+        }
+        let spec =
+            json!({"podSelector": {"matchLabels": {"app": app}}, "policyTypes": [direction]});
+        lab.api.put(&objects::network_policy("shop", "closed", spec))?;
+        for end in &mut ends {
+            end.set_read_timeout(Some(PATIENCE))?;
+            let read = end.read(&mut [0]).map_err(|error| error.kind());
+            ensure!(read == Err(ErrorKind::ConnectionReset), "{direction}, {end:?}: {read:?}");
+        }
+        lab.api.delete("networkpolicies", "shop", "closed")?;
+        lab.converge()?;
     }
     Ok(())
 }

@@ -9,6 +9,7 @@ use super::super::PolicyError;
 use super::super::handle::{Applied, Command};
 use super::{Driver, Stage};
 use crate::conntrack::{Entry, Job};
+use crate::nft::ended_flows::block_replies;
 use crate::nft::hold::Held;
 use crate::nft::layout::Families;
 use crate::nft::model::Observed;
@@ -60,19 +61,35 @@ impl Driver {
                     let world = &self.knowledge.world;
                     let _ = tell.send(self.findings.drop_counters.recent(world, Instant::now()));
                 }
-                Command::Judge(mut entries, tell) => {
-                    let state = self.knowledge.world.state();
-                    let following = matches!(self.rules.stage, Stage::Following(_));
-                    let allowed = |e: &Entry| match e.to_node {
-                        true => state.verdict_to_node(e.from, e.to, e.flow).allowed(),
-                        false => state.verdict(e.from, e.to, e.flow).allowed(),
-                    };
-                    entries.retain(|e| following && !allowed(e));
-                    let _ = tell.send(entries);
+                Command::Judge(entries, tell) => {
+                    let _ = tell.send(self.deny_established(entries));
                 }
                 Command::Stop => self.stop = true,
             }
         }
+    }
+
+    /// Returns the connections that policy now denies, after blocking the replies of their flows.
+    fn deny_established(&mut self, mut entries: Vec<Entry>) -> Vec<Entry> {
+        if !matches!(self.rules.stage, Stage::Following(_)) {
+            return Vec::new();
+        }
+        let state = self.knowledge.world.state();
+        entries.retain_mut(|entry| {
+            if entry.to_node {
+                return !state.verdict_to_node(entry.from, entry.to, entry.flow).allowed();
+            }
+            let verdict = state.verdict(entry.from, entry.to, entry.flow);
+            entry.denied_on_ingress = !verdict.ingress.allowed();
+            !verdict.allowed()
+        });
+        let edit = block_replies(&entries);
+        if !edit.is_empty()
+            && let Err(error) = self.transact(&edit)
+        {
+            tracing::warn!(%error, "cannot block the replies of denied UDP flows");
+        }
+        entries
     }
 
     /// There are addresses of these families: what there is counts for them as well.

@@ -1,0 +1,91 @@
+//! Expressions that match a packet's 5-tuple or rewrite its TCP header.
+
+use weft_proto::Family;
+
+use super::expr::{BASE_TRANSPORT, REG, Rule};
+use super::tunnel::META_PRIORITY;
+
+const NFT_PAYLOAD_CSUM_INET: u32 = 1;
+const NFT_DYNSET_OP_UPDATE: u32 = 1;
+const TCP_CHECKSUM_OFFSET: u32 = 16;
+/// Distinguishes the priorities of [`source_port_priority`] from those of other sockets.
+const PRIORITY_TAG: [u8; 2] = *b"ew";
+
+/// Returns the `SO_PRIORITY` that makes [`Rule::tcp_source_port_from_priority`] write `port`.
+pub fn source_port_priority(port: u16) -> u32 {
+    let [high, low] = port.to_be_bytes();
+    u32::from_ne_bytes([high, low, PRIORITY_TAG[0], PRIORITY_TAG[1]])
+}
+
+impl Rule {
+    /// Loads source address, destination address, protocol, source port and destination port,
+    /// starting at [`REG`].
+    pub fn load_tuple(self, family: Family) -> Self {
+        let words = family.address_len() as u32 / 4;
+        let protocol = REG + 2 * words;
+        self.family(family)
+            .load_address(true, family, REG)
+            .load_address(false, family, REG + words)
+            .load_l4proto(protocol)
+            .payload(BASE_TRANSPORT, 0, 2, protocol + 1)
+            .load_dport(protocol + 2)
+    }
+
+    /// Restarts the timeout of the set element whose key begins at `reg`.
+    pub fn refresh_in(self, set: &str, reg: u32) -> Self {
+        self.expr("dynset", |w| {
+            w.attr_str(1, set);
+            w.attr_be32(3, NFT_DYNSET_OP_UPDATE);
+            w.attr_be32(4, reg);
+        })
+    }
+
+    /// Replaces the flags of a TCP packet with RST.
+    pub fn set_tcp_rst(self) -> Self {
+        const RST: u8 = 0x04;
+        const FLAGS: u32 = 13;
+        const WINDOW: u32 = 14;
+        // The kernel updates the checksum in aligned 16-bit words, but Linux 7.3 refuses to write
+        // the word with the flags, which also holds the data offset. So RST goes into the window,
+        // which a reset does not use, and then swaps places with the flags. Both bytes are at odd
+        // offsets, so the swap leaves the checksum as it is.
+        self.l4proto(6)
+            .load(REG, &[0, RST])
+            .write_tcp_word(WINDOW)
+            .payload(BASE_TRANSPORT, FLAGS, 1, REG)
+            .write_byte_without_checksum(WINDOW + 1)
+            .load(REG, &[RST])
+            .write_byte_without_checksum(FLAGS)
+    }
+
+    /// Matches TCP packets that have a [`source_port_priority`], and gives them that source port.
+    pub fn tcp_source_port_from_priority(self) -> Self {
+        self.l4proto(6)
+            .meta(META_PRIORITY, REG)
+            .mask(REG, &[0, 0, 0xff, 0xff])
+            .equals(REG, &source_port_priority(0).to_ne_bytes())
+            .meta(META_PRIORITY, REG)
+            .write_tcp_word(0)
+    }
+
+    fn write_byte_without_checksum(self, offset: u32) -> Self {
+        self.expr("payload", |w| {
+            w.attr_be32(2, BASE_TRANSPORT);
+            w.attr_be32(3, offset);
+            w.attr_be32(4, 1);
+            w.attr_be32(5, REG);
+        })
+    }
+
+    /// Writes the first two bytes of [`REG`] into the TCP header, and updates the checksum.
+    fn write_tcp_word(self, offset: u32) -> Self {
+        self.expr("payload", |w| {
+            w.attr_be32(2, BASE_TRANSPORT);
+            w.attr_be32(3, offset);
+            w.attr_be32(4, 2);
+            w.attr_be32(5, REG);
+            w.attr_be32(6, NFT_PAYLOAD_CSUM_INET);
+            w.attr_be32(7, TCP_CHECKSUM_OFFSET);
+        })
+    }
+}

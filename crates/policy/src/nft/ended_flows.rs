@@ -1,0 +1,51 @@
+//! Keeps the UDP and SCTP flows that a policy has ended from starting again in reverse.
+//!
+//! Once the conntrack entry is deleted, the server's next packet looks like a new flow to the client.
+//! If policy allowed that flow, the client's packets would pass as its replies. So the reply tuple
+//! goes into a set first, and packets with that tuple cannot start a flow. If policy allows the
+//! client again, its next packet creates an entry, and replies are accepted before this check.
+
+use weft_netlink::nft::expr::{DROP, REG, Rule};
+use weft_proto::Family;
+
+use super::elements::{DYNAMIC, TIMEOUT, name, tuple_key, tuples};
+use super::model::{Edit, Shape};
+use crate::conntrack::Entry;
+use crate::state::Protocol;
+
+/// Per address family.
+const MAX_FLOWS: u32 = 262_144;
+/// The default of `nf_conntrack_udp_timeout_stream`, after which the flow would have expired anyway.
+const IDLE_TIMEOUT_MS: u32 = 120_000;
+
+/// Returns the name and shape of the set of reply tuples.
+pub(super) fn set(family: Family) -> (String, Shape) {
+    let flags = DYNAMIC | TIMEOUT;
+    (set_name(family), Shape { flags, size: MAX_FLOWS, silent: IDLE_TIMEOUT_MS, ..tuples(family) })
+}
+
+fn set_name(family: Family) -> String {
+    name("ended", family)
+}
+
+/// Returns the rule that drops the replies of ended flows, for as long as they keep coming.
+pub(super) fn drop_replies(family: Family) -> Rule {
+    let set = set_name(family);
+    Rule::default()
+        .load_tuple(family)
+        .lookup(&set, REG, None)
+        .load_tuple(family)
+        .refresh_in(&set, REG)
+        .verdict(DROP, None)
+}
+
+/// Returns the edit that adds the UDP and SCTP flows among `denied` to the sets.
+pub(crate) fn block_replies(denied: &[Entry]) -> Edit {
+    let mut edit = Edit::default();
+    for Entry { flow, reply, .. } in denied {
+        if let Some(protocol @ (Protocol::Udp | Protocol::Sctp)) = flow.protocol {
+            edit.add(&set_name(reply.family()), tuple_key(protocol, reply), String::new());
+        }
+    }
+    edit
+}

@@ -1,0 +1,126 @@
+//! A new policy ends the open connections that it denies, whichever end sends.
+
+use std::io::{ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::time::Duration;
+
+use serde_json::json;
+use weft_testkit::eventually;
+
+use super::engine::{config, locals, namespace, pod, read, settled, start};
+use super::wires::{Node, passes};
+use crate::engine::EngineHandle;
+use crate::world::Change;
+
+const SERVER: usize = 1;
+const CLIENT: usize = 2;
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
+const SILENCE_TIMEOUT: Duration = Duration::from_millis(250);
+/// The pod that the policy selects, and the direction that it denies.
+const POLICIES: [(&str, &str); 2] = [("server", "Ingress"), ("client", "Egress")];
+
+fn start_without_policy(node: &Node) -> EngineHandle {
+    let engine = start(node, config());
+    engine.local(locals(&[SERVER, CLIENT]));
+    let [server, client] = ["server", "client"].map(|app| json!({"app": app}));
+    engine.changes(vec![namespace(), pod(SERVER, &server), pod(CLIENT, &client)]);
+    engine.synced(true);
+    settled(&engine);
+    engine
+}
+
+fn deny_all(name: &str, (app, direction): (&str, &str)) -> Change {
+    Change::Policy(read(json!({
+        "metadata": {"namespace": "default", "name": name},
+        "spec": {"podSelector": {"matchLabels": {"app": app}}, "policyTypes": [direction]},
+    })))
+}
+
+fn was_reset(stream: &mut TcpStream) -> bool {
+    stream.set_read_timeout(Some(DELIVERY_TIMEOUT)).unwrap();
+    stream.read_to_end(&mut Vec::new()).is_err_and(|it| it.kind() == ErrorKind::ConnectionReset)
+}
+
+fn udp_socket(node: &Node, pod: usize, v6: bool) -> UdpSocket {
+    let address = SocketAddr::new(node.address(pod, v6), 0);
+    node.pods[pod - 1].ns.run(|| UdpSocket::bind(address).unwrap())
+}
+
+fn delivers(from: &UdpSocket, to: &UdpSocket, expected: bool) -> bool {
+    to.set_read_timeout(Some(if expected { DELIVERY_TIMEOUT } else { SILENCE_TIMEOUT })).unwrap();
+    from.send_to(b"x", to.local_addr().unwrap()).unwrap();
+    to.recv(&mut [0]).is_ok()
+}
+
+#[test]
+fn a_late_reply_does_not_revive_a_denied_udp_flow() {
+    for policy in POLICIES {
+        let node = Node::new(2);
+        let engine = start_without_policy(&node);
+        let flows = [false, true].map(|v6| [CLIENT, SERVER].map(|pod| udp_socket(&node, pod, v6)));
+        for [client, server] in &flows {
+            assert!(delivers(client, server, true) && delivers(server, client, true));
+        }
+        engine.changes(vec![deny_all("deny", policy)]);
+        eventually("both flows end", || engine.report().established.dropped >= 2);
+        for ([client, server], v6) in flows.iter().zip([false, true]) {
+            assert!(!delivers(server, client, false), "{policy:?}\n{}", node.rules());
+            assert!(!delivers(client, server, false), "{policy:?}\n{}", node.rules());
+            assert!(delivers(&udp_socket(&node, SERVER, v6), client, true), "a new flow may start");
+        }
+        // The opposite direction stays restricted, so the base chains remain.
+        let opposite = (policy.0, if policy.1 == "Ingress" { "Egress" } else { "Ingress" });
+        engine.changes(vec![deny_all("deny", opposite)]);
+        settled(&engine);
+        for [client, server] in &flows {
+            assert!(delivers(client, server, true) && delivers(server, client, true));
+        }
+    }
+}
+
+#[test]
+fn both_ends_of_an_idle_tcp_connection_are_reset() {
+    for policy in POLICIES {
+        let node = Node::new(2);
+        // Without offload, a wrong checksum in the rewritten packet is noticed.
+        node.pods[SERVER - 1].ns.sh("ethtool -K eth0 tx off");
+        let engine = start_without_policy(&node);
+        let mut denied = [false, true].map(|v6| node.connection(CLIENT, SERVER, v6));
+        let mut allowed = node.connection(SERVER, CLIENT, false);
+        engine.changes(vec![deny_all("deny", policy)]);
+        for (client, server) in &mut denied {
+            assert!(was_reset(client), "client, {policy:?}");
+            assert!(was_reset(server), "server, {policy:?}");
+        }
+        assert!(passes(&mut allowed.0, &mut allowed.1, true));
+        eventually("the temporary table is deleted", || {
+            !node.ns.sh("nft list ruleset").contains("weft-reset")
+        });
+    }
+}
+
+#[test]
+fn a_client_that_only_reads_from_a_service_is_reset() {
+    for policy in POLICIES {
+        let node = Node::new(2);
+        node.ns
+            .sh("nft 'table ip proxy { chain services { type nat hook prerouting priority -100; \
+                    ip daddr 10.96.0.1 tcp dport 443 dnat to 10.32.1.2:8443; }; }'");
+        // The service's port is also in use on the node.
+        let _ingress_controller = node.ns.run(|| TcpListener::bind("0.0.0.0:443").unwrap());
+        let engine = start_without_policy(&node);
+        let listener = node.pods[SERVER - 1].ns.run(|| TcpListener::bind("0.0.0.0:8443").unwrap());
+        let mut client =
+            node.pods[CLIENT - 1].ns.run(|| TcpStream::connect("10.96.0.1:443").unwrap());
+        let mut server = listener.accept().unwrap().0;
+        let pusher = std::thread::spawn(move || {
+            (0..1500).any(|_| {
+                std::thread::sleep(Duration::from_millis(10));
+                server.write_all(b"event").is_err()
+            })
+        });
+        engine.changes(vec![deny_all("deny", policy)]);
+        assert!(was_reset(&mut client), "client, {policy:?}");
+        assert!(pusher.join().unwrap(), "server, {policy:?}");
+    }
+}
