@@ -53,9 +53,13 @@ rules:
   - apiGroups: [""]
     resources: [namespaces]
     verbs: [get, list, watch]
-  # Names of services, only while somebody looks at flows.
+  # Services, listed on demand for `agent flows`, `agent trace` and `agent policy explain`.
   - apiGroups: [""]
     resources: [services]
+    verbs: [list]
+  # The endpoints of one service, listed on demand for `agent trace` and `agent policy explain`.
+  - apiGroups: [discovery.k8s.io]
+    resources: [endpointslices]
     verbs: [list]
   # Ranges of services (Kubernetes 1.33 and later), to name an overlap with the pod network.
   - apiGroups: [networking.k8s.io]

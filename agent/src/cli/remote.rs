@@ -140,7 +140,8 @@ pub(super) fn explain(
         Output::Json => format!("{answer:#}"),
     };
     Out::default().text(&text)?;
-    Ok(ExitCode::from(u8::from(answer["allowed"] != true)))
+    let code = if answer["unknown"] == true { 2 } else { u8::from(answer["allowed"] != true) };
+    Ok(ExitCode::from(code))
 }
 
 /// `agent report`: a document for machines either way.

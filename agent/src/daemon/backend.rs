@@ -284,7 +284,7 @@ impl Backend for App {
     }
 
     fn explain(&self, question: Question) -> BoxFuture<'_, Result<Explanation, BackendError>> {
-        Box::pin(self.explain_policy(question))
+        Box::pin(diagnose::explain(self, question))
     }
 
     fn attach(&self, request: AttachRequest) -> BoxFuture<'_, Result<Attachment, BackendError>> {

@@ -8,6 +8,8 @@
 
 pub(crate) mod capture;
 pub(crate) mod connect;
+pub(crate) mod destination;
+mod explain;
 #[doc(hidden)]
 pub mod inspect;
 mod kernel;
@@ -28,6 +30,7 @@ use weft_proto::id::NodeId;
 
 use crate::daemon::App;
 pub(crate) use connect::{Outcome, millis};
+pub(crate) use explain::explain;
 pub(crate) use locate::Found;
 pub use relay::{Order, Reply, Unanswered};
 pub(crate) use relay::{relay, serve};
@@ -46,6 +49,10 @@ pub(crate) enum Request {
     Report { names: bool },
     /// A pod's name, or an address. Answered by a list of [`Found`].
     Locate(String),
+    /// Answered by [`destination::Destination`].
+    Resolve(destination::Query),
+    /// Answered by the address and port of the pod that has this host port, if any.
+    HostPort(destination::Query),
     /// Answered by [`trace::Hop`].
     TraceHop(trace::Flow),
     /// For so many seconds. Answered by a list of [`trace::Step`].
@@ -108,6 +115,8 @@ async fn answer(app: &App, request: Request, asker: Asker) -> Result<Value, Stri
         Request::TestEnd(run) => json(&sessions.tests.end(run)?),
         Request::Report { names } => json(&report::gather(app, names).await?),
         Request::Locate(name) => json(&locate::locate(app, &name)),
+        Request::Resolve(query) => json(&destination::resolve(app, query).await),
+        Request::HostPort(query) => json(&destination::host_port(app, &query)),
         Request::TraceHop(flow) => json(&trace::hop(app, flow).await?),
         Request::TraceWatch(flow, seconds) => json(&trace::watch(app, flow, seconds).await?),
         Request::CaptureBegin(wish) => json(&capture::begin(app, wish, asker).await?),

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use ipnet::IpNet;
 use k8s_openapi::api::core::v1::ObjectReference;
 use weft_proto::api::{Condition, Health, PolicyStatus, Reason};
 
@@ -19,12 +18,10 @@ use weft_kube::watch::{Asked, Outcome};
 use weft_mesh::net::{Member, PeerNet};
 use weft_policy::NO_POLICY;
 use weft_policy::engine::EngineHandle;
-use weft_policy::explain::{End, ExplainError, Explanation, Question};
+use weft_policy::explain::{ExplainError, Explanation, Question};
 use weft_policy::feed::{FILE, Feed, FeedStatus};
 use weft_policy::objects::{PolicyKind, PolicyRef, Problem};
 
-/// kube-proxy has put a pod's address in the place of the service's before policies see a packet.
-const BEHIND: &str = "policies see the pod behind it, ask for that";
 /// Between two looks at the problems of policies.
 const LOOK: Duration = Duration::from_secs(2);
 /// What is over and could not be told for so long is not told any more.
@@ -183,6 +180,7 @@ impl App {
         self.feed_status().conditions.into_iter().chain(foreign_pods).collect()
     }
 
+    /// Explains a connection as policies see it, after DNAT.
     pub(crate) async fn explain_policy(
         &self,
         mut question: Question,
@@ -190,17 +188,6 @@ impl App {
         let Some(engine) = &self.policy else {
             return Err(BackendError::NotFound(NO_POLICY.to_owned()));
         };
-        let service = match question.to {
-            End::Address(address) if !self.is_inside(address) => self.is_service(address).await,
-            _ => Some(false),
-        };
-        if let (End::Address(address), Some(true)) = (&question.to, service) {
-            let why = format!("{address} is the address of a service: {BEHIND}");
-            return Err(BackendError::NotFound(why));
-        }
-        if let Some(feed) = &self.feed {
-            feed.catch_up().await;
-        }
         let others = self.feed.as_ref().is_none_or(Feed::knows_others);
         let mut answer = explained(engine, &question, others).await?;
         // Which addresses the ends have, only the answer says.
@@ -208,22 +195,7 @@ impl App {
         if question.one_node {
             answer = explained(engine, &question, others).await?;
         }
-        if service.is_none() && answer.ingress.pod.is_none() {
-            answer.notes.push(format!("if that is the address of a service: {BEHIND}"));
-        }
         Ok(answer)
-    }
-
-    /// `None` if the ranges of services are not known.
-    async fn is_service(&self, address: IpAddr) -> Option<bool> {
-        let ranges = self.kubernetes.as_ref()?.kube.services().await;
-        is_service(address, self.config.kubernetes.service_host.as_deref(), ranges.as_deref())
-    }
-
-    /// In the pod network, or a node's.
-    fn is_inside(&self, address: IpAddr) -> bool {
-        self.consensus.ledger().ranges().iter().any(|range| range.contains(&address))
-            || self.mesh.view().members.values().any(|member| has(member, address))
     }
 
     /// The second address is of the node that the pod with the first is on.
@@ -258,28 +230,9 @@ fn has(member: &Member, address: IpAddr) -> bool {
     member.record.underlay.contains(&address) || member.record.overlay.contains(&address)
 }
 
-/// `host` is the address of the API server's service, unless somebody has set another.
-fn is_service(address: IpAddr, host: Option<&str>, ranges: Option<&[IpNet]>) -> Option<bool> {
-    match ranges {
-        Some(ranges) => Some(ranges.iter().any(|range| range.contains(&address))),
-        None => (host?.parse::<IpAddr>() == Ok(address)).then_some(true),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn services_are_known_by_their_ranges_or_one_of_them() {
-        let ranges: [IpNet; 1] = ["10.96.0.0/12".parse().unwrap()];
-        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
-        let [dns, api, pod] = ["10.96.0.10", "10.96.0.1", "10.32.0.7"].map(ip);
-        assert_eq!(is_service(dns, None, Some(&ranges)), Some(true));
-        assert_eq!(is_service(pod, Some("10.32.0.7"), Some(&ranges)), Some(false));
-        assert_eq!(is_service(api, Some("10.96.0.1"), None), Some(true));
-        assert_eq!(is_service(dns, Some("10.96.0.1"), None), None);
-    }
 
     #[test]
     fn problems_are_told_on_their_policy() {

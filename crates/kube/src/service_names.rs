@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use kube::core::Request;
 use kube::core::params::ListParams;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
 use super::{ApiPermission, Kube, KubeError};
 
@@ -16,27 +17,27 @@ const PAGE: u32 = 500;
 const PAGES: usize = 20;
 
 #[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct List {
+#[serde(default, bound = "T: Deserialize<'de> + Default")]
+pub(crate) struct List<T> {
     metadata: Metadata,
-    items: Vec<Service>,
+    pub(crate) items: Vec<T>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Metadata {
-    namespace: String,
-    name: String,
+pub(crate) struct Metadata {
+    pub(crate) namespace: String,
+    pub(crate) name: String,
     #[serde(rename = "continue")]
     more: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Service {
-    metadata: Metadata,
-    spec: serde_json::Value,
-    status: serde_json::Value,
+pub(crate) struct Service {
+    pub(crate) metadata: Metadata,
+    pub(crate) spec: serde_json::Value,
+    pub(crate) status: serde_json::Value,
 }
 
 /// `namespace/name` of services.
@@ -75,21 +76,40 @@ impl ServiceNames {
 impl Kube {
     /// Lists the services of all namespaces, up to 10,000.
     pub async fn service_names(&self) -> Result<ServiceNames, KubeError> {
-        let (mut names, mut params) = (ServiceNames::default(), ListParams::default().limit(PAGE));
+        let mut names = ServiceNames::default();
+        self.visit_services(|service| names.add(&service)).await?;
+        Ok(names)
+    }
+
+    /// Calls `visit` for each service. Returns false if there are more than 10,000.
+    pub(crate) async fn visit_services(
+        &self,
+        mut visit: impl FnMut(Service),
+    ) -> Result<bool, KubeError> {
+        let mut params = ListParams::default().limit(PAGE);
         for _ in 0..PAGES {
-            let page = async {
-                let request =
-                    Request::new(PATH).list(&params).map_err(kube::Error::BuildRequest)?;
-                self.client().request::<List>(request).await
-            };
-            let page = self.try_hint(LIST, page).await?;
-            page.items.iter().for_each(|service| names.add(service));
+            let page = self.list_page(LIST, PATH, &params).await?;
+            page.items.into_iter().for_each(&mut visit);
             if page.metadata.more.is_empty() {
-                break;
+                return Ok(true);
             }
             params = params.continue_token(&page.metadata.more);
         }
-        Ok(names)
+        Ok(false)
+    }
+
+    /// Makes one list request. A failure does not raise a condition.
+    pub(crate) async fn list_page<T: DeserializeOwned + Default>(
+        &self,
+        permission: ApiPermission,
+        path: &str,
+        params: &ListParams,
+    ) -> Result<List<T>, KubeError> {
+        let page = async {
+            let request = Request::new(path).list(params).map_err(kube::Error::BuildRequest)?;
+            self.client().request::<List<T>>(request).await
+        };
+        self.try_hint(permission, page).await
     }
 }
 
@@ -105,7 +125,11 @@ mod tests {
             "status":{"loadBalancer":{"ingress":[{"ip":"192.0.2.2"},{"hostname":"x"}]}}},
             {"metadata":{"name":"headless"},"spec":{"clusterIP":"None"}},{}]}"#;
         let mut names = ServiceNames::default();
-        serde_json::from_str::<List>(text).unwrap().items.iter().for_each(|it| names.add(it));
+        serde_json::from_str::<List<Service>>(text)
+            .unwrap()
+            .items
+            .iter()
+            .for_each(|it| names.add(it));
         for address in ["10.96.0.5", "fd00::5", "192.0.2.1", "192.0.2.2"] {
             assert_eq!(names.at(address.parse().unwrap()), Some("shop/db"));
         }

@@ -73,6 +73,11 @@ fn life_of_a_policy() -> Result<BTreeSet<String>> {
     let gateway = lab.cluster.plan.gateway;
     node.netns().run(|| std::net::UdpSocket::bind("0.0.0.0:0")?.send_to(b"", (gateway, 9)))??;
     node.request("GET", "/v1/flows", b"")?;
+    // Explaining a connection to a service lists its endpoints.
+    lab.api.put(&json!({"apiVersion": "v1", "kind": "Service",
+        "metadata": {"namespace": "shop", "name": "front"},
+        "spec": {"clusterIP": "10.96.0.9", "ports": [{"port": 80}]}}))?;
+    node.request("GET", "/v1/policy/explain?from=shop/front&to=10.96.0.9&port=80", b"")?;
     ensure!(refusals(&lab.api).is_empty(), "refused: {:?}", refusals(&lab.api));
     Ok(lab.api.unused_rights())
 }

@@ -131,6 +131,7 @@ impl Backend for Fake {
             }
             Ok(Explanation {
                 allowed,
+                unknown: false,
                 egress: side(&question.from),
                 ingress: side(&question.to),
                 protocol: "TCP".into(),

@@ -1,6 +1,7 @@
 //! The diagnostic commands. They lead the agents through the steps of [`crate::diagnose`].
 
 mod capture;
+mod denials;
 mod ends;
 mod report;
 mod test;

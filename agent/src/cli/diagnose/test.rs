@@ -70,7 +70,8 @@ fn run(client: &Client, args: &TestArgs) -> anyhow::Result<bool> {
     let plan = Plan { dns: args.dns.clone(), name: args.name.clone(), ..Plan::default() };
     let test =
         perform(client, &args.nodes, Test { plan, named: args.to.clone(), ..Test::default() })?;
-    let checks = test.judge();
+    let mut checks = test.judge();
+    super::denials::name_policies(client, &test, &mut checks);
     let failed = checks.iter().find(|check| check.result == Mark::Failed);
     let untested = failed.is_none() && !sent_packets(&checks);
     let summary = summary(&checks, test.nodes.len(), start.elapsed());

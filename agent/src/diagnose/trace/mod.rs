@@ -31,7 +31,7 @@ pub(crate) struct Flow {
 /// One thing that happens to it, or was measured.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Step {
-    /// `device`, `policy`, `route`, `path`, `port` or `seen`.
+    /// `device`, `policy`, `route`, `path`, `port`, `service` or `seen`.
     pub(crate) step: String,
     pub(crate) passes: bool,
     pub(crate) message: String,
@@ -115,6 +115,9 @@ async fn policy(app: &App, flow: Flow, direction: &str) -> Step {
     };
     let question =
         Question::new(End::Address(flow.from), End::Address(flow.to), protocol, flow.port);
+    if let Some(feed) = &app.feed {
+        feed.catch_up().await;
+    }
     match app.explain_policy(question).await {
         Ok(explanation) => {
             let side =
@@ -127,7 +130,6 @@ async fn policy(app: &App, flow: Flow, direction: &str) -> Step {
             let lines = first.chain(lines.take_while(|line| line.starts_with("   ")));
             let lines: Vec<String> =
                 lines.map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
-            // Such as that the address may be a service's, whose endpoint is what counts.
             let notes = if side.allowed { &[][..] } else { &explanation.notes };
             step(side.allowed, [&lines[..], notes].concat().join("; "))
         }

@@ -58,7 +58,7 @@ impl World {
             notes.push("through a service; a pod always reaches its own address itself".to_owned());
         }
         let protocol = protocol.name().to_owned();
-        Ok(Explanation { allowed, egress, ingress, protocol, port, notes })
+        Ok(Explanation { allowed, unknown: false, egress, ingress, protocol, port, notes })
     }
 
     /// The port by number, and its protocol.

@@ -110,8 +110,11 @@ impl Side {
 /// The whole answer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Explanation {
-    /// Both directions allow it.
+    /// Both directions allow it. False if the verdict is unknown.
     pub allowed: bool,
+    /// The verdict depends on address translation that weft cannot predict. The notes say why.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unknown: bool,
     /// Leaving the source.
     pub egress: Side,
     /// Reaching the destination.
@@ -182,7 +185,7 @@ impl fmt::Display for Explanation {
         writeln!(
             f,
             "{}: {} -> {} {} {}",
-            word(self.allowed),
+            if self.unknown { "UNKNOWN" } else { word(self.allowed) },
             end(&self.egress),
             end(&self.ingress),
             self.protocol,

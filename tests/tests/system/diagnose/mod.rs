@@ -2,6 +2,7 @@
 
 mod capture;
 mod report;
+mod services;
 mod test;
 mod trace;
 
