@@ -30,9 +30,10 @@ const BRIDGED: [&str; 2] =
 /// To these weft sets 1. The kernel begins with 0.
 const FORWARD4: &str = "net.ipv4.ip_forward";
 const FORWARD6: &str = "net.ipv6.conf.all.forwarding";
-const TRACKING: [&str; 3] = [
+const TRACKING: [&str; 4] = [
     "net.netfilter.nf_conntrack_tcp_be_liberal",
     "net.netfilter.nf_conntrack_acct",
+    "net.netfilter.nf_conntrack_timestamp",
     "net.netfilter.nf_conntrack_tcp_ignore_invalid_rst",
 ];
 

@@ -11,7 +11,6 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 use weft_cluster::leases::BackendError;
 use weft_host::collections::CollectTree;
-use weft_host::text::first_of;
 use weft_mesh::net::{CallError, Service};
 use weft_proto::frame::{Frame, Message};
 use weft_proto::id::NodeId;
@@ -20,6 +19,7 @@ use weft_proto::wire::v1::{DiagnoseAsk, DiagnoseReply, Failure};
 use super::Asker;
 use crate::daemon::App;
 use crate::nodes::ask::{NoAnswer, ask, others, read_json, require_key};
+use crate::nodes::short_name;
 
 /// Longest time that one node gets for a step.
 const LONGEST: Duration = Duration::from_secs(35);
@@ -67,12 +67,9 @@ pub enum Unanswered {
 pub(crate) async fn relay(app: &App, order: Order) -> Result<Vec<Reply>, BackendError> {
     let Order { nodes: named, request, patience_ms } = order;
     let (own, mut nodes) = (&app.config.node_name, others(app));
-    let known = |name: &&String| *name == own || nodes.values().any(|other| other == *name);
-    if let Some(unknown) = named.iter().find(|name| !known(name)) {
-        let all: Vec<_> = [own].into_iter().chain(nodes.values()).collect();
-        let why = format!("there is no node `{unknown}`, only {}", first_of(all.iter(), 8));
-        return Err(BackendError::NotFound(why));
-    }
+    let expand = |name: &String| short_name::expand(name, nodes.values().chain([own])).cloned();
+    let named: Result<Vec<String>, String> = named.iter().map(expand).collect();
+    let named = named.map_err(BackendError::NotFound)?;
     let wanted = |name: &String| named.is_empty() || named.contains(name);
     nodes.retain(|_, name| wanted(name));
     let ids: BTreeMap<String, NodeId> =

@@ -10,7 +10,8 @@ use weft_netlink::conntrack::GET;
 use weft_netlink::conntrack::attributes::{
     CTA_COUNTERS_BYTES, CTA_COUNTERS_ORIG, CTA_COUNTERS_REPLY, CTA_ID, CTA_PROTO_DST_PORT,
     CTA_PROTO_NUM, CTA_PROTO_SRC_PORT, CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE,
-    CTA_STATUS, CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_TUPLE_PROTO, CTA_TUPLE_REPLY,
+    CTA_STATUS, CTA_TIMESTAMP, CTA_TIMESTAMP_START, CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_TUPLE_PROTO,
+    CTA_TUPLE_REPLY,
 };
 use weft_netlink::nft::batch::header;
 use weft_netlink::socket::{Refused, Requests};
@@ -39,6 +40,8 @@ pub(super) struct Connection {
     pub(super) server: Socket,
     pub(super) open: bool,
     pub(super) answered: bool,
+    /// In Unix milliseconds. Only connections that began with `nf_conntrack_timestamp=1` have it.
+    pub(super) started_ms: Option<u64>,
     /// From the client, and to it. Only connections that began with `nf_conntrack_acct=1` have them.
     pub(super) bytes: Option<[u64; 2]>,
 }
@@ -56,7 +59,7 @@ pub(super) fn read(fast: &FlowBytes, mut each: impl FnMut(&Connection)) -> Resul
 
 pub(super) fn parse(body: &[u8], fast: &FlowBytes) -> Option<Connection> {
     // One pass: a table may have a million entries.
-    let mut found: [&[u8]; CTA_ID as usize + 1] = Default::default();
+    let mut found: [&[u8]; CTA_TIMESTAMP as usize + 1] = Default::default();
     for (kind, value) in attrs(body) {
         if let Some(slot) = found.get_mut(usize::from(kind)) {
             *slot = value;
@@ -88,6 +91,9 @@ pub(super) fn parse(body: &[u8], fast: &FlowBytes) -> Option<Connection> {
         server: (address(reply, SOURCE)?, port(reply, CTA_PROTO_SRC_PORT)),
         open: state.is_none_or(|state| !CLOSED.contains(state)),
         answered: be32(get(CTA_STATUS))? & IPS_SEEN_REPLY != 0,
+        started_ms: attr(get(CTA_TIMESTAMP), CTA_TIMESTAMP_START)
+            .and_then(be64)
+            .map(|nanoseconds| nanoseconds / 1_000_000),
         bytes: bytes(CTA_COUNTERS_ORIG, original)
             .zip(bytes(CTA_COUNTERS_REPLY, reply))
             .map(Into::into),

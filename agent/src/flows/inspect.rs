@@ -5,12 +5,13 @@ use std::time::Duration;
 use ipnet::IpNet;
 use weft_proto::api::flows::Flow;
 
-use super::table::Builder;
+use super::table::{Builder, PodNetwork};
 use super::{conntrack, gather, local};
 
 /// The flows of these entries of the kernel's table.
 pub fn of_entries<'a>(ranges: &[IpNet], entries: impl Iterator<Item = &'a [u8]>) -> Vec<Flow> {
-    let mut builder = Builder::new(ranges, None);
+    let network = PodNetwork { ranges: ranges.to_vec(), ..PodNetwork::default() };
+    let mut builder = Builder::new(&network, None, 0);
     let fast = weft_dataplane::FlowBytes::new();
     entries
         .filter_map(|entry| conntrack::parse(entry, &fast))

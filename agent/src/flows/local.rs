@@ -1,19 +1,19 @@
 //! The flows of this node: when the kernel is read, and what of it is listed.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use ipnet::IpNet;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
 use weft_dataplane::Flows as FastFlows;
 use weft_host::machine;
 use weft_host::text::count;
+use weft_mesh::net::PeerNet;
 use weft_proto::api::flows::{Flow, Flows, MAX_FLOWS};
 
-use super::table::{Builder, Table};
+use super::filter::matches_end;
+use super::table::{Builder, PodNetwork, Table};
 use super::{Selection, conntrack, names};
 use crate::daemon::App;
 
@@ -40,7 +40,7 @@ struct Reading {
 pub(super) struct Reader(Arc<tokio::sync::Mutex<Option<Reading>>>);
 
 impl Reader {
-    async fn table(&self, ranges: Vec<IpNet>, fast: Arc<FastFlows>) -> Result<Arc<Table>, String> {
+    async fn table(&self, network: PodNetwork, fast: Arc<FastFlows>) -> Result<Arc<Table>, String> {
         let mut last = Arc::clone(&self.0).lock_owned().await;
         if let Some(fresh) = last.as_ref().filter(|last| Instant::now() < last.next) {
             return Ok(Arc::clone(&fresh.table));
@@ -49,11 +49,11 @@ impl Reader {
         let work = move || {
             let before = match last.take() {
                 Some(before) => before,
-                None => read(&ranges, &fast, None).inspect(|first| {
+                None => read(&network, &fast, None).inspect(|first| {
                     std::thread::sleep(FIRST_PAUSE.saturating_sub(first.at.elapsed()));
                 })?,
             };
-            Ok(Arc::clone(&last.insert(read(&ranges, &fast, Some(&before))?).table))
+            Ok(Arc::clone(&last.insert(read(&network, &fast, Some(&before))?).table))
         };
         machine::blocking(work).await.map_err(|error| error.to_string())?
     }
@@ -67,9 +67,13 @@ impl Reader {
     }
 }
 
-fn read(ranges: &[IpNet], fast: &FastFlows, before: Option<&Reading>) -> Result<Reading, String> {
+fn read(
+    network: &PodNetwork,
+    fast: &FastFlows,
+    before: Option<&Reading>,
+) -> Result<Reading, String> {
     let (at, used) = (Instant::now(), thread_time());
-    let mut builder = Builder::new(ranges, before.map(|before| &*before.table));
+    let mut builder = Builder::new(network, before.map(|before| &*before.table), machine::now_ms());
     let fast =
         fast.bytes().map_err(|why| format!("cannot read the fast path's counters: {why}"))?;
     conntrack::read(&fast, |connection| builder.add(connection))
@@ -85,32 +89,38 @@ fn thread_time() -> Duration {
     Duration::from_micros(used.map_or(0, |used| used.num_microseconds().unsigned_abs()))
 }
 
-fn is_selected(wanted: &str, address: IpAddr, name: &str) -> bool {
-    let short = name.split_once('/').map_or(name, |(_, short)| short);
-    name.starts_with(wanted) || short.starts_with(wanted) || wanted.parse() == Ok(address)
-}
-
-/// Keeps `limit` of `flows`, which begin with the refused ones. These get half of the places, or
-/// more if the others leave them. True if some had to go.
+/// Keeps `limit` of `flows`, which are sorted as refused, failing, others. Refused flows get half
+/// of the places and failing flows half of the rest, or more if the others leave them. Returns true
+/// if flows were removed.
 pub(super) fn truncate(flows: &mut Vec<Flow>, limit: usize) -> bool {
-    let (all, refused) = (flows.len(), flows.partition_point(|flow| flow.refused.is_some()));
-    let places = limit.div_ceil(2).max(limit.saturating_sub(all - refused));
-    flows.drain(places.min(refused)..refused);
+    let classes: [fn(&Flow) -> bool; 2] = [|flow| flow.refused.is_some(), Flow::is_failing];
+    let (all, mut kept) = (flows.len(), 0);
+    for is_member in classes {
+        let members = flows[kept..].iter().take_while(|flow| is_member(flow)).count();
+        let (room, later) = (limit - kept, flows.len() - kept - members);
+        let places = room.div_ceil(2).max(room.saturating_sub(later)).min(members);
+        flows.drain(kept + places..kept + members);
+        kept += places;
+    }
     flows.truncate(limit);
     flows.len() < all
 }
 
-/// The flows of this node, with the names of its own pods.
+fn pod_network(app: &App) -> PodNetwork {
+    let view = app.mesh.view();
+    let nodes = view.members.values().flat_map(|member| member.record.overlay.iter().copied());
+    let ranges = app.consensus.ledger().ranges().to_vec();
+    PodNetwork { ranges, nodes: nodes.chain(app.own_addresses()).collect() }
+}
+
+/// The flows of this node, with the names of its own pods. A filter by name only finds those pods.
 pub(crate) async fn list(app: &App, selection: &Selection) -> Flows {
     let limit = selection.limit.min(MAX_FLOWS);
     let pods = names::of_pods(app);
-    let selected: Option<BTreeMap<IpAddr, String>> = selection.pod.as_ref().map(|wanted| {
-        let mut pods = pods.clone();
-        pods.retain(|address, name| is_selected(wanted, *address, name));
-        pods
-    });
     let wanted = |ends: [Option<IpAddr>; 2]| {
-        selected.as_ref().is_none_or(|pods| ends.iter().flatten().any(|ip| pods.contains_key(ip)))
+        let name = |address: Option<IpAddr>| Some(pods.get(&address?)?.name.as_str());
+        let matches = |filter| ends.into_iter().any(|end| matches_end(filter, end, name(end)));
+        selection.pod.as_deref().is_none_or(matches)
     };
     let (mut flows, mut notes) = (Vec::new(), Vec::new());
     if let Some(policy) = &app.policy {
@@ -119,26 +129,26 @@ pub(crate) async fn list(app: &App, selection: &Selection) -> Flows {
             _ => notes.push("refusals are missing: network policy is busy".to_owned()),
         }
         flows.retain(|flow| wanted([flow.from.address, flow.to.address]));
+        let now_ms = machine::now_ms();
+        for Flow { refused, latest_ms, .. } in &mut flows {
+            *latest_ms = refused.as_ref().map(|it| now_ms.saturating_sub(it.ago_s * 1000));
+        }
     }
-    if !selection.refused && selected.as_ref().is_none_or(|pods| !pods.is_empty()) {
-        let ranges = app.consensus.ledger().ranges().to_vec();
-        match app.health.watching.flows.reader.table(ranges, app.dataplane.flows()).await {
+    if !selection.refused {
+        let reader = &app.health.watching.flows.reader;
+        match reader.table(pod_network(app), app.dataplane.flows()).await {
             Ok(table) => {
-                let found = table.flows.iter();
-                let found =
-                    found.filter(|(key, _)| wanted([key.client, key.server.map(|at| at.0)]));
-                flows.extend(found.take(limit + 1).map(|flow| table.flow(flow)));
+                let server = |server: Option<(IpAddr, u16)>| server.map(|(address, _)| address);
+                flows.extend(
+                    table.select(limit + 1, |key| wanted([key.client, server(key.server)])),
+                );
                 notes.extend(uncounted(&table));
             }
             Err(why) => notes.push(why),
         }
     }
     let truncated = truncate(&mut flows, limit);
-    for flow in &mut flows {
-        for end in [&mut flow.from, &mut flow.to] {
-            end.name = end.address.and_then(|address| pods.get(&address).cloned());
-        }
-    }
+    names::fill(&mut flows, &pods);
     Flows { flows, truncated, notes }
 }
 
@@ -157,10 +167,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pods_are_selected_by_namespace_name_or_address() {
-        let selects = |wanted| is_selected(wanted, [10, 32, 0, 11].into(), "shop/db-0");
-        assert!(["shop/", "shop/db", "db-0", "10.32.0.11"].into_iter().all(selects));
-        assert!(!["hop", "shop/web", "10.32.0.1"].into_iter().any(selects));
+    fn failing_flows_leave_room_for_other_flows() {
+        let refused = Flow { refused: Some(Refusal::default()), ..Flow::default() };
+        let failing = Flow { unanswered: 1, ..Flow::default() };
+        let mut flows = [refused, failing, Flow::default()].map(|flow| vec![flow; 20]).concat();
+        assert!(truncate(&mut flows, 8));
+        let classes: Vec<_> =
+            flows.iter().map(|it| (it.refused.is_some(), it.is_failing())).collect();
+        let expected = [vec![(true, false); 4], vec![(false, true); 2], vec![(false, false); 2]];
+        assert_eq!(classes, expected.concat());
     }
 
     #[test]

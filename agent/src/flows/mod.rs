@@ -7,6 +7,7 @@
 //! Nothing is read while nobody asks.
 
 mod conntrack;
+mod filter;
 pub(crate) mod gather;
 #[doc(hidden)]
 pub mod inspect;
@@ -22,7 +23,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Selection {
-    /// Only those of pods whose `namespace/name` or name begins so, or that have this address.
+    /// Only those of pods whose `namespace/name` or name begins so, or with this address at one end.
     pub pod: Option<String>,
     /// Only those that were refused.
     pub refused: bool,

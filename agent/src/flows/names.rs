@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use weft_host::collections::CollectTree;
+use tokio::time::timeout;
 use weft_kube::service_names::ServiceNames;
 use weft_mesh::net::{Liveness, Member, MeshView, PeerNet};
 use weft_proto::api::flows::{End, Flow, Flows};
@@ -14,6 +14,7 @@ use weft_proto::api::network::NodeReport;
 use weft_proto::id::NodeId;
 
 use crate::daemon::App;
+use crate::nodes::ask::others;
 use crate::ui::cache::Cache;
 use crate::ui::questions::{Question, ask_one};
 use crate::ui::report::name_of;
@@ -21,8 +22,19 @@ use crate::ui::report::name_of;
 /// Nodes that are asked for their pods for one list: the owners of its first addresses.
 const MOST_NODES: usize = 32;
 const PATIENCE: Duration = Duration::from_secs(1);
+const API_TIMEOUT: Duration = Duration::from_secs(1);
+/// Allows for the clocks of two nodes to differ.
+const CLOCK_TOLERANCE_MS: u64 = 1000;
 
-type Pods = BTreeMap<IpAddr, String>;
+/// The pod that has an address now.
+#[derive(Debug, Clone)]
+pub(super) struct Holder {
+    pub(super) name: String,
+    /// When it got the address, in Unix milliseconds; 0 if unknown.
+    since_ms: u64,
+}
+
+type Pods = BTreeMap<IpAddr, Holder>;
 
 /// What others have answered lately.
 pub(super) struct Known {
@@ -51,7 +63,8 @@ pub(super) fn of_pods(app: &App) -> Pods {
     let mut pods = Pods::new();
     app.ipam.with_leases(|leases| {
         for lease in leases.values().filter(|lease| lease.key != App::own_key()) {
-            pods.extend(lease.addresses.iter().map(|address| (*address, name_of(lease))));
+            let holder = Holder { name: name_of(lease), since_ms: lease.since_ms };
+            pods.extend(lease.addresses.iter().map(|address| (*address, holder.clone())));
         }
     });
     pods
@@ -61,9 +74,19 @@ fn ends(flows: &mut Flows) -> impl Iterator<Item = &mut End> {
     flows.flows.iter_mut().flat_map(|flow| [&mut flow.from, &mut flow.to])
 }
 
-fn fill(flows: &mut Flows, names: &Pods) {
-    for end in ends(flows).filter(|end| end.name.is_none()) {
-        end.name = end.address.and_then(|address| names.get(&address).cloned());
+/// Names the unnamed ends that are in `pods`. An idle flow that is older than the pod stays
+/// unnamed: its conntrack entries are left over from an earlier owner of the address.
+pub(super) fn fill(flows: &mut [Flow], pods: &Pods) {
+    for Flow { from, to, latest_ms, bytes_per_second, .. } in flows {
+        let is_active = bytes_per_second.iter().all(|rate| *rate > 0.0);
+        let is_current = |pod: &&Holder| {
+            is_active
+                || latest_ms.is_none_or(|at| at.saturating_add(CLOCK_TOLERANCE_MS) >= pod.since_ms)
+        };
+        for end in [from, to].into_iter().filter(|end| end.name.is_none()) {
+            let pod = end.address.and_then(|address| pods.get(&address)).filter(is_current);
+            end.name = pod.map(|pod| pod.name.clone());
+        }
     }
 }
 
@@ -95,49 +118,70 @@ impl<'a> Nodes<'a> {
     }
 }
 
-/// Names what the counting nodes could not.
-pub(super) async fn complete(app: &App, flows: &mut Flows) {
-    // One node's pods are the other end of another node's flows.
-    let named = ends(flows).filter_map(|end| end.address.zip(end.name.clone())).collect_tree();
-    fill(flows, &named);
+/// Names the clients and servers that the counting nodes could not.
+pub(super) async fn name_ends(app: &App, flows: &mut Flows) {
+    // One node's pods are the other end of another node's flows. Such a name has no start time, so
+    // the answer of the address's owner replaces it below.
+    let mut pods = Pods::new();
+    for end in ends(flows) {
+        let holder = end.name.clone().map(|name| Holder { name, since_ms: 0 });
+        pods.extend(end.address.zip(holder).filter(|(_, it)| !it.name.starts_with("node ")));
+    }
     let view = app.mesh.view();
     let nodes = Nodes::new(&view);
     for Flow { node, from, to, .. } in &mut flows.flows {
         for end in [from, to].into_iter().filter(|end| end.name.is_none()) {
-            end.name = end.address.and_then(|address| nodes.name(address, node));
+            let address = end.address.filter(|address| !pods.contains_key(address));
+            end.name = address.and_then(|address| nodes.name(address, node));
         }
     }
 
     let (ledger, mut owners) = (app.consensus.ledger(), Vec::new());
-    for end in ends(flows).filter(|end| end.name.is_none()) {
-        let owner = end.address.and_then(|address| ledger.owner_of(address)).map(|it| it.owner);
+    let unnamed = ends(flows).filter(|end| end.name.is_none()).filter_map(|end| end.address);
+    // Addresses without any name come first, because the number of owners is limited.
+    let (known, unknown): (Vec<_>, Vec<_>) = unnamed.partition(|ip| pods.contains_key(ip));
+    for address in unknown.into_iter().chain(known) {
+        let owner = ledger.owner_of(address).map(|block| block.owner);
         let new = owner.filter(|owner| owners.len() < MOST_NODES && !owners.contains(owner));
         owners.extend(new);
     }
     if app.mesh.key().is_none() && owners.iter().any(|owner| *owner != app.me) {
         owners.clear();
-        flows.notes.push("pods of other nodes have no names without a cluster key".to_owned());
+        let note = "pods of other nodes have no names without a cluster key".to_owned();
+        if !flows.notes.contains(&note) {
+            flows.notes.push(note);
+        }
     }
-    for pods in join_all(owners.into_iter().map(|owner| pods_of(app, owner))).await {
-        fill(flows, &pods);
+    for answer in join_all(owners.into_iter().map(|owner| pods_of(app, owner))).await {
+        pods.extend(answer.iter().map(|(address, pod)| (*address, pod.clone())));
     }
-    name_services(app, flows, &nodes).await;
+    fill(&mut flows.flows, &pods);
 }
 
+/// Asks a node for its pods. If it does not answer, asks the API server.
 async fn pods_of(app: &App, node: NodeId) -> Arc<Pods> {
     let ask = Box::pin(async {
-        let report: NodeReport =
-            ask_one(app, node, &Question::Pods, PATIENCE).await.unwrap_or_default();
         let mut pods = Pods::new();
-        for pod in report.pods {
-            pods.extend(pod.addresses.iter().map(|address| (*address, pod.name.clone())));
+        if let Ok(report) = ask_one::<NodeReport>(app, node, &Question::Pods, PATIENCE).await {
+            for pod in report.pods {
+                let holder = Holder { name: pod.name, since_ms: pod.since_ms };
+                pods.extend(pod.addresses.iter().map(|address| (*address, holder.clone())));
+            }
+        } else if let Some(wired) = &app.kubernetes
+            && let Some(name) = others(app).remove(&node)
+            && let Ok(Ok(names)) = timeout(API_TIMEOUT, wired.kube.pod_names(&name)).await
+        {
+            pods.extend(names.into_iter().map(|(ip, name)| (ip, Holder { name, since_ms: 0 })));
         }
         Arc::new(pods)
     });
     app.health.watching.flows.names.pods.get(&node.to_string(), ask).await
 }
 
-async fn name_services(app: &App, flows: &mut Flows, nodes: &Nodes<'_>) {
+/// Names the services and host ports that the clients have called.
+pub(super) async fn name_services(app: &App, flows: &mut Flows) {
+    let view = app.mesh.view();
+    let nodes = Nodes::new(&view);
     let mut services = Arc::default();
     if let Some(wired) = &app.kubernetes
         && flows.flows.iter().any(|flow| flow.service.is_some())
@@ -162,5 +206,28 @@ async fn name_services(app: &App, flows: &mut Flows, nodes: &Nodes<'_>) {
             }
             None => services.at(*address).map(str::to_owned),
         };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_idle_flow_from_before_a_pod_started_is_not_attributed_to_it() {
+        let address = IpAddr::from([10, 32, 0, 7]);
+        let pods = Pods::from([(address, Holder { name: "web".to_owned(), since_ms: 50_000 })]);
+        let is_named = |latest_ms, bytes_per_second| {
+            let end = End { address: Some(address), ..End::default() };
+            let flow = Flow { latest_ms, bytes_per_second, ..Flow::default() };
+            let mut flows = [Flow { from: end.clone(), ..flow.clone() }, Flow { to: end, ..flow }];
+            fill(&mut flows, &pods);
+            assert_eq!(flows[0].from, flows[1].to);
+            flows[0].from.name.is_some()
+        };
+        assert!(!is_named(Some(40_000), [0.0, 0.0]));
+        assert!(!is_named(Some(40_000), [60.0, 0.0]), "retransmissions prove nothing");
+        assert!(is_named(Some(40_000), [60.0, 60.0]), "an adopted pod is older than its lease");
+        assert!(is_named(Some(49_500), [0.0, 0.0]) && is_named(None, [0.0, 0.0]));
     }
 }

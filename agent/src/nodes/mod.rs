@@ -19,6 +19,7 @@ pub mod probe;
 pub(crate) mod probing;
 pub mod publish_record;
 pub(crate) mod remove;
+pub(crate) mod short_name;
 pub(crate) mod tunnel_checks;
 pub(crate) mod underlay;
 pub(crate) mod uplink;

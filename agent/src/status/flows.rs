@@ -31,7 +31,11 @@ fn row(flow: &Flow) -> [String; 10] {
     let service = flow.service.as_ref().map_or_else(|| "-".to_owned(), End::label);
     let [sent, received] = flow.bytes.map(|bytes| size(bytes as f64));
     let [out, back] = flow.bytes_per_second.map(size);
-    let remark = if flow.answered { "" } else { "no answer" }.to_owned();
+    let remark = match flow.unanswered {
+        _ if !flow.answered => "no answer".to_owned(),
+        0 => String::new(),
+        some => format!("no answer to {some} of {}", count(flow.connections, "connection")),
+    };
     let (from, to, open) = (flow.from.label(), flow.to.label(), flow.open.to_string());
     let mut row = [from, to, port, service, open, sent, received, out, back, remark];
     if let Some(refusal) = &flow.refused {

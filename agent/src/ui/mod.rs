@@ -123,7 +123,7 @@ impl Observer for App {
     fn node(&self, name: String) -> BoxFuture<'_, Document> {
         Box::pin(async move {
             let ask = Box::pin(async {
-                let asked = ask_one(self, find(self, &name)?, &Question::Details, NODE_PATIENCE);
+                let asked = ask_one(self, find(self, &name)?.0, &Question::Details, NODE_PATIENCE);
                 let silent = |why| BackendError::NotReady(format!("{name}: {why}"));
                 document::<NodeReport>(&asked.await.map_err(silent)?)
             });

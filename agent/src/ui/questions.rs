@@ -19,6 +19,7 @@ use super::{Document, document};
 use crate::daemon::App;
 use crate::flows::{self, Selection};
 use crate::nodes::ask::{NoAnswer, others, require_key};
+use crate::nodes::short_name;
 
 /// Paths with a fault that a node of a large cluster lists.
 const MOST_FAULTS: usize = 8;
@@ -72,17 +73,13 @@ async fn answer(app: &App, question: &Question) -> Document {
     watching.answers.get(&question.json(), work).await
 }
 
-/// The node of this name, which may be this one.
-pub(crate) fn find(app: &App, name: &str) -> Result<NodeId, BackendError> {
-    if name == app.config.node_name {
-        return Ok(app.me);
-    }
-    let found = others(app).into_iter().find(|(_, other)| other == name).map(|(node, _)| node);
-    found.ok_or_else(|| {
-        BackendError::NotFound(format!(
-            "there is no node `{name}`; `agent status --all` lists them"
-        ))
-    })
+/// Returns the id and full name of the node with this full or short name. It may be this node.
+pub(crate) fn find(app: &App, name: &str) -> Result<(NodeId, String), BackendError> {
+    let others = others(app);
+    let names = others.values().chain([&app.config.node_name]);
+    let name = short_name::expand(name, names).map_err(BackendError::NotFound)?;
+    let other = others.iter().find(|(_, other)| *other == name && *name != app.config.node_name);
+    Ok((other.map_or(app.me, |(node, _)| *node), name.clone()))
 }
 
 /// Asks a node, which may be this one. One that is known to be dead is not waited for.

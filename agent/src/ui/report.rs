@@ -66,6 +66,7 @@ pub(super) fn pods(app: &App, policies: &[PolicyPod]) -> Vec<Pod> {
             addresses: lease.addresses.clone(),
             ingress: policy.map(|policy| policy.ingress.clone()),
             egress: policy.map(|policy| policy.egress.clone()),
+            since_ms: lease.since_ms,
         }
     };
     let (leases, own) = (app.ipam.leases(), App::own_key());

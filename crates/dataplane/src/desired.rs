@@ -218,6 +218,8 @@ fn sysctls(intent: &Intent, facts: &NodeFacts, tunnels: &[&str]) -> BTreeMap<Str
     }
     // Bytes for `agent flows`. Always, because a connection gets its counters only when it begins.
     set("net/netfilter/nf_conntrack_acct".to_owned(), "1");
+    // Start times, so that a connection is not attributed to a later owner of its address.
+    set("net/netfilter/nf_conntrack_timestamp".to_owned(), "1");
     if has_v6(intent) {
         set(forwarding("all"), "1");
         set(disable_ipv6(BRIDGE), "0");

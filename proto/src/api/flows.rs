@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// Most flows in one answer.
 pub const MAX_FLOWS: usize = 2000;
 
-/// Flows of one node or of all: refused ones first, then the busiest.
+/// Flows of one node or of all: refused ones first, then failing ones, then the busiest.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Flows {
@@ -35,8 +35,10 @@ pub struct Flow {
     pub protocol: String,
     /// Connections that the kernel tracks, with those that were closed a short while ago.
     pub connections: u64,
-    /// Those of them that are not closed.
+    /// Those of them that are not closed. An attempt without a reply is not open, except with UDP.
     pub open: u64,
+    /// Those of them that have waited for a first reply for at least a second.
+    pub unanswered: u64,
     /// True if one of them has had an answer.
     pub answered: bool,
     /// Bytes from the client and to it, in these connections, with IP headers.
@@ -45,6 +47,19 @@ pub struct Flow {
     pub bytes_per_second: [f64; 2],
     /// Set if network policy has refused it.
     pub refused: Option<Refusal>,
+    /// When the newest connection was opened or the last packet was refused, in Unix milliseconds.
+    /// Absent if the kernel has no timestamp for one of the connections.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub latest_ms: Option<u64>,
+}
+
+impl Flow {
+    /// Returns true if connections get no reply although one is expected. UDP may be one-way, so
+    /// it only counts for DNS, or if the server has replied before.
+    pub fn is_failing(&self) -> bool {
+        let expects_reply = self.protocol != "udp" || self.answered || self.to.port == Some(53);
+        self.unanswered > 0 && expects_reply
+    }
 }
 
 /// One end of a flow.

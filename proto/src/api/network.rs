@@ -151,4 +151,6 @@ pub struct Pod {
     pub ingress: Option<PolicyDirection>,
     /// The same for connections from it.
     pub egress: Option<PolicyDirection>,
+    /// When it got its addresses, in Unix milliseconds; 0 if unknown.
+    pub since_ms: u64,
 }

@@ -1,7 +1,7 @@
 //! `agent flows`, and flows as metrics.
 
-use std::net::UdpSocket;
-use std::time::Instant;
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use weft_proto::api::flows::Flows;
@@ -9,7 +9,7 @@ use weft_tests::apiserver::Verb;
 use weft_tests::policy_lab::PolicyLab;
 use weft_tests::{Cluster, Node, PATIENCE, Pod, Result, binaries, stream, wait_until};
 
-use super::{intrude, query_database, shop};
+use super::{intrude, netns_of, query_database, shop};
 
 fn run(node: &Node, arguments: &[&str]) -> Result<String> {
     let (agent, run_dir) = (binaries::agent()?, node.spec().run_dir());
@@ -70,6 +70,130 @@ fn flows_have_names_and_rates_and_refusals_their_rule() -> Result {
     ensure!(flows.len() == 2 && notes.len() == 2, "{flows:?} {notes:?}");
     ensure!(notes[0].starts_with("n3: ") && notes[1].starts_with("services have no"), "{notes:?}");
     stream.stop().map(drop)
+}
+
+#[test]
+fn a_filter_finds_every_matching_flow_of_the_unfiltered_list() -> Result {
+    let lab = shop(|builder| builder)?;
+    intrude(&lab)?;
+    let outside = lab.cluster.plan.gateway;
+    let socket = netns_of(&lab, "shop/web").run(|| UdpSocket::bind("0.0.0.0:0"))??;
+    socket.send_to(b"x", (outside, 514))?;
+    let (refused, egress) = ("test/curl > shop/db refused", format!("shop/web > {outside}"));
+    wait_until("both flows", PATIENCE, || Ok(named(&lab, 1, &["--all"])? == [refused, &egress]))?;
+    // The client runs on n3, but n2 denies it.
+    let client = lab.pods["test/curl"].address.to_string();
+    for filter in ["test/curl", "curl", "test/", &client] {
+        assert_eq!(named(&lab, 1, &["--all", filter])?, [refused], "{filter}");
+        assert_eq!(named(&lab, 1, &["--all", "--refused", filter])?, [refused], "{filter}");
+        assert_eq!(named(&lab, 2, &[filter])?, [refused], "{filter}");
+    }
+    assert_eq!(named(&lab, 2, &["--all", &outside.to_string()])?, [egress]);
+    Ok(())
+}
+
+#[test]
+fn a_filter_finds_flows_beyond_the_limit() -> Result {
+    let cluster = Cluster::builder().nodes(1).start()?;
+    let pods = cluster.add_pods(3)?;
+    let socket = pods[0].netns().run(|| UdpSocket::bind("0.0.0.0:0"))??;
+    for port in 10_000..10_600 {
+        socket.send_to(&[0; 100], (pods[1].address(), port))?;
+    }
+    socket.send_to(b"x", (pods[2].address(), 10_000))?;
+    let Flows { flows, truncated, .. } = list(cluster.node(1), &[&pods[2].address().to_string()])?;
+    ensure!(flows.len() == 1 && !truncated, "{flows:?}");
+    Ok(())
+}
+
+#[test]
+fn connections_to_a_node_that_is_down_come_first_and_keep_their_name() -> Result {
+    let mut lab = shop(|builder| builder)?;
+    let stream = query_database(&lab)?;
+    let to = SocketAddr::new(lab.pods["test/curl"].address, 8080);
+    let _server = netns_of(&lab, "test/curl").run(|| TcpListener::bind(to))??;
+    let web = netns_of(&lab, "shop/web");
+    let _answered = web.run(|| TcpStream::connect_timeout(&to, PATIENCE))??;
+    lab.cluster.node_mut(3).kill9()?;
+    lab.cluster.node(3).cut()?;
+    for _ in 0..3 {
+        ensure!(web.run(|| TcpStream::connect_timeout(&to, Duration::from_millis(100)))?.is_err());
+    }
+    wait_until("the failing flow on top", PATIENCE, || {
+        let flows = list(lab.cluster.node(1), &["--all"])?.flows;
+        let first = flows.first().context("no flows")?;
+        let seen = (first.to.label(), first.open, first.unanswered);
+        ensure!(seen == ("test/curl".to_owned(), 1, 3), "{flows:?}");
+        Ok(true)
+    })?;
+    let text = run(lab.cluster.node(1), &["--all", "test/curl"])?;
+    ensure!(text.contains("no answer to 3 of 4 connections"), "{text}");
+    stream.stop().map(drop)
+}
+
+#[test]
+fn a_stale_connection_is_not_attributed_to_the_next_owner_of_an_address() -> Result {
+    let builder = Cluster::builder().nodes(2).range("10.32.1.0/28");
+    let cluster = builder.env("LEASE_COOLDOWN", "20ms").start()?;
+    let pods = cluster.add_pods(1)?;
+    cluster.assert_reachable(&pods)?;
+    // One connection in each direction. The sockets keep the deleted pod's namespace alive, but it
+    // has no interface any more.
+    let mut sockets = Vec::new();
+    for (client, server) in [(&pods[0], &pods[1]), (&pods[1], &pods[0])] {
+        let to = SocketAddr::new(server.address(), 8080);
+        let listener = server.netns().run(|| TcpListener::bind(to))??;
+        sockets
+            .push((client.netns().run(|| TcpStream::connect_timeout(&to, PATIENCE))??, listener));
+    }
+    let (address, opened) = (pods[1].address(), Instant::now());
+    let names_of_address = || -> Result<Vec<bool>> {
+        let flows = list(cluster.node(1), &["--all"])?.flows.into_iter();
+        let ends =
+            flows.filter(|flow| flow.protocol == "tcp").flat_map(|flow| [flow.from, flow.to]);
+        Ok(ends.filter(|end| end.address == Some(address)).map(|end| end.name.is_some()).collect())
+    };
+    assert_eq!(names_of_address()?, [true, true]);
+    pods[1].detach()?;
+    wait_until("the clock tolerance to pass", PATIENCE, || Ok(opened.elapsed().as_secs() >= 2))?;
+    let mut successor = cluster.node(2).add_pod()?;
+    for _ in 0..32 {
+        if successor.address() == address {
+            break;
+        }
+        successor.detach()?;
+        successor = cluster.node(2).add_pod()?;
+    }
+    ensure!(successor.address() == address, "{address} is not reused");
+    wait_until("the stale connections to have no name", PATIENCE, || {
+        Ok(names_of_address()? == [false, false])
+    })?;
+    let to = SocketAddr::new(pods[0].address(), 8080);
+    let _new = successor.netns().run(|| TcpStream::connect_timeout(&to, PATIENCE))??;
+    wait_until("only the new connection to have a name", PATIENCE, || {
+        let mut named = names_of_address()?;
+        named.sort_unstable();
+        Ok(named == [false, true])
+    })
+    .map(drop)
+}
+
+#[test]
+fn the_probes_of_agent_test_are_not_listed() -> Result {
+    let cluster = Cluster::builder().nodes(2).start()?;
+    let _pods = cluster.add_pods(1)?;
+    for node in cluster.nodes() {
+        wait_until("the nodes to know each other's overlay address", PATIENCE, || {
+            Ok(node.status()?.mesh.members.iter().any(|member| !member.overlay.is_empty()))
+        })?;
+    }
+    let node = cluster.node(1);
+    wait_until("`agent test` to pass", PATIENCE, || {
+        Ok(node.netns().run(|| node.spec().command().arg("test").output())??.status.success())
+    })?;
+    let flows = list(node, &["--all"])?.flows;
+    ensure!(flows.is_empty(), "{flows:?}");
+    Ok(())
 }
 
 #[test]
