@@ -1,6 +1,7 @@
 // Builds elements. Text only ever becomes text nodes: names come from users.
 
 /** @import { Answer, Child } from "./types.d.ts" */
+import { shortName } from "./names.js";
 
 /**
  * @param {string} tag
@@ -100,10 +101,11 @@ export function leftOut(shown, all) {
 /**
  * @param {string} view
  * @param {string} name
- * @param {string} [text]
  */
-export function link(view, name, text = name) {
-  return h("a", { href: `#${view}/${encodeURIComponent(name)}` }, text);
+export function link(view, name) {
+  const href = `#${view}/${encodeURIComponent(name)}`;
+  const text = view === "node" ? shortName(name) : name;
+  return h("a", text === name ? { href } : { href, title: name }, text);
 }
 
 /**

@@ -2,11 +2,13 @@
 
 /** @import { End, Flow, Flows } from "./types.d.ts" */
 import { h, link, remark, table } from "./dom.js";
+import { shortName } from "./names.js";
 import { amount, counted, duration, mark, size } from "./words.js";
 
 /** @param {End} end */
 function endCell({ name, address }) {
-  return [name ?? address ?? "others", name && h("small", {}, address)];
+  const label = name?.startsWith("node ") ? `node ${shortName(name.slice("node ".length))}` : name;
+  return [label ?? address ?? "others", name && h("small", {}, address)];
 }
 
 /**
@@ -19,13 +21,17 @@ function traffic(flow, way) {
 }
 
 /** @param {Flow} flow */
-function outcome({ refused, answered, open }) {
+function outcome({ refused, answered, open, unanswered, connections }) {
   if (refused) {
     const { direction, rule, packets, ago_s } = refused;
     const when = `${direction}, ${counted(packets, "packet")}, ${duration(ago_s)} ago`;
     return [mark("failing", "refused"), `: ${rule}`, h("small", {}, when)];
   }
   if (!answered) return mark("degraded", "no answer");
+  if (unanswered) {
+    const share = `${amount(unanswered)} of ${counted(connections, "connection")}`;
+    return [mark("degraded", "no answer"), h("small", {}, share)];
+  }
   return open ? `${amount(open)} open` : "closed";
 }
 

@@ -6,6 +6,7 @@ import { conditionsView, explanations } from "./conditions.js";
 import { answered, byId, h, remark, show } from "./dom.js";
 import { flowTable } from "./flows.js";
 import { NetworkMap } from "./map.js";
+import { setNodeNames, shortName } from "./names.js";
 import { nodeView } from "./node.js";
 import { listsView, matrixView } from "./paths.js";
 import { counted, mark } from "./words.js";
@@ -128,11 +129,11 @@ function summarise(network) {
     failing && `${counted(failing, "path")} failing`,
     clear && `${counted(clear, "path")} not encrypted`,
     troubles && counted(troubles, "condition"),
-    `seen from ${seen_from}`,
+    `seen from ${shortName(seen_from)}`,
   ];
   // Probes notice a failing path some seconds before its nodes make a condition of it.
   const state = failing && health === "ok" ? "degraded" : health;
-  show(byId("summary"), mark(state), ` ${parts.filter(Boolean).join(" · ")}`);
+  show(byId("summary"), "Cluster ", mark(state), ` · ${parts.filter(Boolean).join(" · ")}`);
   document.title = `weft: ${state}`;
 }
 
@@ -177,6 +178,7 @@ function render() {
   show(byId("trouble"), error && `No news: ${error}. Trying again.`);
   document.body.classList.toggle("stale", Boolean(error));
   if (!network) return;
+  setNodeNames(network.nodes.map((node) => node.name));
   summarise(network);
   byId("map-view").hidden = route().view !== "map";
   show(byId("view"), content(network));
@@ -227,5 +229,6 @@ byId("pause").onclick = () => {
 };
 document.addEventListener("toggle", explain, true);
 addEventListener("hashchange", navigate);
+addEventListener("resize", render);
 networkFeed.follow("v1/network");
 navigate();

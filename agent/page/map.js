@@ -4,6 +4,7 @@
 /** @import { Network, NetworkNode, Path } from "./types.d.ts" */
 /** @typedef {{ node: NetworkNode, x: number, y: number }} Place */
 import { byId, link, show } from "./dom.js";
+import { shortName } from "./names.js";
 import { nodeMark, roundTrip, stateOf } from "./words.js";
 
 const MOST_LINES = 600;
@@ -242,7 +243,7 @@ export class NetworkMap {
       const fault = path.state === "lossy"
         ? `${path.loss_percent} % lost`
         : path.state === "failing" && "failing";
-      const text = fault || (path.via ? `via ${path.via}` : roundTrip(path.rtt_us));
+      const text = fault || (path.via ? `via ${shortName(path.via)}` : roundTrip(path.rtt_us));
       // Off the middle, where the diagonals cross.
       const along = (/** @type {"x" | "y"} */ axis) =>
         0.36 * a[axis] + 0.48 * bend[axis] + 0.16 * b[axis];
@@ -276,8 +277,8 @@ export class NetworkMap {
         const { x, y } = this.onScreen(place);
         if (x < -room || y < -room || x > width + room || y > height + room) continue;
         drawShape(pen, state, x, y, r);
-        const { name } = place.node;
-        const chosen = name === this.chosen;
+        const name = shortName(place.node.name);
+        const chosen = place.node.name === this.chosen;
         if (chosen) pen.strokeRect(x - r - 5, y - r - 5, 2 * r + 10, 2 * r + 10);
         if (chosen || this.ring || room >= ROOM_FOR_NAMES) {
           // Names of nodes mostly differ at their end.

@@ -2,18 +2,21 @@
 
 /** @import { Network, NetworkNode, Path } from "./types.d.ts" */
 import { h, leftOut, link, remark, scrolling, table } from "./dom.js";
-import { amount, mark, nodeMark, roundTrip } from "./words.js";
+import { shortName } from "./names.js";
+import { amount, mark, nodeMark, roundTrip, stateOf } from "./words.js";
 
 const MOST_LISTED = 50;
 const MATRIX_SIZE = 32;
 /** Up to so many nodes, a cell has room for numbers. */
 const ROOMY = 12;
+/** Pixels that a column with numbers needs. The row headers count as two columns. */
+const MIN_COLUMN_WIDTH = 88;
 
 /** @param {Path} path */
 function pathMark(path) {
   return mark(
     path.state,
-    path.via && `${path.state === "detour" ? "" : "failing "}via ${path.via}`,
+    path.via && `${path.state === "detour" ? "" : "failing "}via ${shortName(path.via)}`,
   );
 }
 
@@ -92,7 +95,8 @@ function mostTelling(network, nodes) {
 export function matrixView(network, nodes) {
   const shown = network.complete ? [...nodes] : mostTelling(network, nodes);
   shown.sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
-  const roomy = shown.length <= ROOMY;
+  const fits = (shown.length + 2) * MIN_COLUMN_WIDTH <= document.body.clientWidth;
+  const roomy = shown.length <= ROOMY && fits;
   /**
    * @param {NetworkNode} from
    * @param {NetworkNode} to
@@ -109,9 +113,14 @@ export function matrixView(network, nodes) {
     const title = `${from.name} to ${to.name}: ${pathMark(path).textContent} ${facts}`;
     return h("td", { title, "aria-label": title }, mark(path.state, ""));
   };
-  const head = shown.map((node) => h("th", { scope: "col" }, node.name));
+  const head = shown.map((node) =>
+    h("th", { scope: "col", title: node.name }, shortName(node.name))
+  );
   const rows = shown.map((from) => {
-    const name = h("th", { scope: "row" }, link("node", from.name), " ", nodeMark(from));
+    const state = fits
+      ? nodeMark(from)
+      : h("span", { title: stateOf(from), "aria-label": stateOf(from) }, mark(stateOf(from), ""));
+    const name = h("th", { scope: "row" }, link("node", from.name), " ", state);
     return h("tr", {}, name, shown.map((to) => cell(from, to)));
   });
   const matrix = h(

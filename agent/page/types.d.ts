@@ -86,7 +86,9 @@ export interface Flow {
   to: End;
   service: End | null;
   protocol: string;
+  connections: number;
   open: number;
+  unanswered: number;
   answered: boolean;
   bytes: [number, number];
   bytes_per_second: [number, number];

@@ -3,7 +3,8 @@
 const HTML: &str = include_str!("../../page/index.html");
 const STYLE: &str = include_str!("../../page/style.css");
 /// Each after those that it imports. They share one scope, so their names must differ.
-const MODULES: [&str; 9] = [
+const MODULES: [&str; 10] = [
+    include_str!("../../page/names.js"),
     include_str!("../../page/dom.js"),
     include_str!("../../page/words.js"),
     include_str!("../../page/map.js"),

@@ -5,6 +5,7 @@ mod costs;
 mod flows;
 mod large;
 mod live;
+mod long_names;
 mod pictures;
 
 use std::io::{BufRead, BufReader};
