@@ -17,7 +17,7 @@ use crate::ui::questions::{Question, ask_one, find};
 
 /// Each node that is asked takes a connection, and reads its whole table.
 const MOST_NODES: usize = 64;
-const PATIENCE: Duration = Duration::from_secs(3);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// With a filter, each node first lists at least so many flows, which include all its refusals.
 const MIN_UNFILTERED_FLOWS: usize = 512;
 
@@ -40,9 +40,9 @@ pub(crate) async fn gather(
         let why = format!("flows of all nodes are listed for up to {MOST_NODES} nodes: choose one");
         return Err(BackendError::Bad(why));
     }
-    let asked = nodes.iter().map(|(node, _)| ask_node(app, *node, scope, selection));
+    let answers = nodes.iter().map(|(node, _)| ask_node(app, *node, scope, selection));
     let mut all = Flows::default();
-    for ((_, name), answer) in nodes.iter().zip(join_all(asked).await) {
+    for ((_, name), answer) in nodes.iter().zip(join_all(answers).await) {
         match answer {
             Ok(Flows { flows, truncated, notes }) => {
                 all.flows.extend(flows.into_iter().map(|flow| Flow { node: name.clone(), ..flow }));
@@ -72,7 +72,7 @@ async fn ask_node(
     selection: &Selection,
 ) -> Result<Flows, String> {
     let ask = |selection: Selection| async move {
-        ask_one::<Flows>(app, node, &Question::Flows(selection), PATIENCE).await
+        ask_one::<Flows>(app, node, &Question::Flows(selection), ANSWER_TIMEOUT).await
     };
     let Some(filter) = &selection.pod else { return ask(selection.clone()).await };
     let limit = selection.limit.max(MIN_UNFILTERED_FLOWS);

@@ -176,8 +176,7 @@ impl Tracer<'_> {
         let (name, frontend, backends) = match destination {
             Destination::Direct => return self.trace_to(to),
             Destination::Unknown(why) => {
-                let unknown = Some(format!("{why}; --watch follows a real packet"));
-                return Ok(Route { unknown, ..Route::default() });
+                return Ok(Route { unknown: Some(why.clone()), ..Route::default() });
             }
             Destination::Translated { name, frontend, backends } => (name, frontend, backends),
         };
@@ -220,6 +219,16 @@ impl Tracer<'_> {
             (None, Destination::Direct) => {
                 self.add_path(&mut route)?;
                 return Ok(route);
+            }
+            (None, Destination::Translated { name, frontend: Frontend::ClusterIp, .. })
+                if route.watched =>
+            {
+                route = self.predict(destination)?;
+                route.unknown = Some(format!(
+                    "no DNAT was seen for the packet to {name}: unless kube-proxy is in IPVS mode, \
+                     check that it runs on {}",
+                    self.node
+                ));
             }
             (None, _) => route = self.predict(destination)?,
             (Some(endpoint), _) => {

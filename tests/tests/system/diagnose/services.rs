@@ -10,7 +10,7 @@ use weft_tests::Result;
 use weft_tests::apiserver::{Verb, objects};
 use weft_tests::policy_lab::PolicyLab;
 
-use super::{agent, wait_says};
+use super::{agent, wait_says, while_sending};
 
 /// `shop/db` on n2 only admits `shop/web`. `shop/replica` on n3 and `shop/curl` on n1 are open.
 fn start() -> Result<PolicyLab> {
@@ -29,7 +29,8 @@ fn start() -> Result<PolicyLab> {
         "apiVersion": "v1", "kind": "Service",
         "metadata": { "namespace": "shop", "name": "sql" },
         "spec": { "clusterIP": "10.96.7.12", "externalIPs": ["192.0.2.1"],
-            "ports": [{ "name": "sql", "port": 15432, "nodePort": 30432 }] },
+            "ports": [{ "name": "sql", "port": 15432, "nodePort": 30432 },
+                { "name": "stats", "port": 8125, "protocol": "UDP" }] },
         "status": { "loadBalancer": { "ingress": [{ "ip": "192.0.2.2" }] } },
     }))?;
     set_endpoints(&lab, &["shop/db"])?;
@@ -43,7 +44,7 @@ fn set_endpoints(lab: &PolicyLab, pods: &[&str]) -> Result {
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
         "metadata": { "namespace": "shop", "name": "sql-1",
             "labels": { "kubernetes.io/service-name": "sql" } },
-        "ports": [{ "name": "sql", "port": 5432 }],
+        "ports": [{ "name": "sql", "port": 5432 }, { "name": "stats", "port": 8125 }],
         "endpoints": pods.iter().map(endpoint).collect::<Vec<_>>(),
     }))?;
     Ok(())
@@ -60,6 +61,12 @@ fn a_cluster_ip_is_followed_to_each_endpoint() -> Result {
     both_say("shop/web 10.96.7.12 15432", 0, &["service shop/sql", "allowed by NetworkPolicy"])?;
     let denied = ["service shop/sql", "no rule of NetworkPolicy shop/only-web"];
     both_say("shop/curl 10.96.7.12 15432", 1, &denied)?;
+
+    // No kube-proxy runs here, so a real packet is not translated.
+    let web = Netns::named(&lab.pods["shop/web"].plan.netns);
+    while_sending(&web, "10.96.7.12:8125".parse()?, b"x", || {
+        wait_says(node, "trace web 10.96.7.12 8125/udp --watch 10", 2, &["no DNAT was seen"])
+    })?;
 
     set_endpoints(&lab, &["shop/replica", "shop/db"])?;
     both_say("shop/curl 10.96.7.12 15432", 1, &denied)?;
