@@ -65,6 +65,12 @@ rules:
   - apiGroups: [networking.k8s.io]
     resources: [servicecidrs]
     verbs: [list]
+  # The cluster's pod CIDR, read at a node's first start if IPALLOC_RANGE is not set; flannel's
+  # and Canal's only with TAKEOVER. Not in a Role: they are in other namespaces than weft's.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [kubeadm-config, kube-flannel-cfg, canal-config]
+    verbs: [get]
   # The policies.
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
@@ -225,7 +231,7 @@ spec:
             # taken, and `agent config --running` shows which have no effect. Most wanted,
             # with their defaults (all of them: docs/configuration.md):
             #
-            # - name: IPALLOC_RANGE       # your cluster's range for pods: docs/install.md
+            # - name: IPALLOC_RANGE       # pod CIDR; unset: the cluster's own, else this one
             #   value: 10.32.0.0/12       # one of each family: 10.32.0.0/12,fd00:10::/48
             # - name: MTU                 # of pods; auto: that of the underlay minus overhead
             #   value: auto               # Weave's name: WEAVE_MTU

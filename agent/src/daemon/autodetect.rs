@@ -1,9 +1,10 @@
-//! Fills in the settings that depend on the node, before the rest of the start reads them.
+//! Fills in the settings that depend on the node or the cluster, before the rest of the start reads
+//! them: the pod CIDR and the address that `UPLINK` selects.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow};
 use weft_cluster::identity::seat;
 use weft_config::Config;
 use weft_kube::Kube;
@@ -11,29 +12,43 @@ use weft_kube::Kube;
 use super::listeners::Listeners;
 use super::starting_backend::{StartingBackend, StartingServer, Waits};
 use crate::api::Token;
-use crate::kubernetes::show_wait;
+use crate::kubernetes::{pod_cidr, show_wait};
 use crate::nodes::uplink;
 
 const UPLINK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Resolves `UPLINK`. Returns false if `stop` completes first.
+/// Discovers the pod CIDR and resolves `UPLINK`. Returns false if `stop` completes first.
 ///
-/// On Kubernetes the agent waits for a missing uplink and reports it in status, because a crash
+/// On Kubernetes the agent waits for what is missing and reports it in status, because a crash
 /// loop would delay the start by minutes. Without Kubernetes it fails.
 pub(super) async fn complete_config(
     config: &mut Config,
     kube: Option<&Kube>,
     stop: impl Future<Output = ()>,
 ) -> Result<bool> {
-    let Err(problem) = uplink::apply(config) else { return Ok(true) };
-    let Some(kube) = kube else { bail!("{}; {}", problem.message, problem.hint) };
+    let Some(kube) = kube else {
+        uplink::apply(config).map_err(|it| anyhow!("{}; {}", it.message, it.hint))?;
+        return Ok(true);
+    };
+    if !pod_cidr::is_automatic(config) && uplink::apply(config).is_ok() {
+        return Ok(true);
+    }
     let token = Token::load_or_create(&config.run_dir)?;
+    // The listeners come first: they fail with a clear message if another agent has the store open.
     let listeners = Listeners::open(config).await?;
     let me = seat::identity(&config.state_dir)?.node();
+    let needs_pod_cidr =
+        pod_cidr::is_automatic(config) && !pod_cidr::adopt_from_ledger(config, me).await?;
+    if !needs_pod_cidr && uplink::apply(config).is_ok() {
+        return Ok(true);
+    }
     let waits = Waits::default();
     let backend = StartingBackend::new(config, me, Some(kube.clone()), Arc::clone(&waits));
     let server = StartingServer::open(backend, &listeners, &token)?;
     let detect = async {
+        if needs_pod_cidr {
+            pod_cidr::adopt_from_kubernetes(config, kube, &waits).await;
+        }
         while let Err(problem) = uplink::apply(config) {
             show_wait(&waits, problem);
             tokio::time::sleep(UPLINK_RETRY_INTERVAL).await;

@@ -46,9 +46,10 @@ fn refuse_overlaps(config: &Config, overlaps: &[(IpNet, String)], else_: &str) -
     let found: Vec<String> = overlaps.iter().map(|(net, what)| format!("{net} ({what})")).collect();
     let free = free_range(config).map(|net| format!(", as IPALLOC_RANGE={net} is here"));
     bail!(
-        "IPALLOC_RANGE {} overlaps {} on this host; remove that, or, for a new cluster, choose a \
+        "IPALLOC_RANGE {}{} overlaps {} on this host; remove that, or, for a new cluster, choose a \
          range that is free on every node{}{else_}",
         list(&config.ranges),
+        config.range_origin().map(|origin| format!(" (from {origin})")).unwrap_or_default(),
         found.join(", "),
         free.unwrap_or_default()
     );

@@ -58,7 +58,7 @@ pub fn run(config: Config) -> Result<()> {
         "weft {} starting: node={} ipalloc-range={}",
         env!("CARGO_PKG_VERSION"),
         config.node_name,
-        list(&config.ranges),
+        if config.has_explicit_range() { list(&config.ranges) } else { "default".to_owned() },
     );
     panics::end_the_process();
     raise_file_limit();
@@ -174,19 +174,33 @@ async fn serve(mut config: Config) -> Result<End> {
     let token = api::Token::load_or_create(&config.run_dir)?;
     let local = Listeners::open(&config).await?;
     let identity = seat::identity(&config.state_dir)?;
+    // A start that waits ends on a signal, and begins again if the discovered pod CIDR changes.
+    let mut interrupted_by = End::Asked;
+    let (discovery_config, discovery_kube) = (config.clone(), kube.clone());
+    let interrupt = async {
+        tokio::select! {
+            () = stop.wait() => {}
+            () = kubernetes::pod_cidr::changed(&discovery_config, discovery_kube.as_ref()) => {
+                interrupted_by = End::Renewal;
+            }
+        }
+    };
     if let Some(reason) = waits {
         let at = (&local, &token);
-        let goes_on = waiting::run(config, identity, kube, reason, at, stop.wait()).await?;
-        return Ok(if goes_on { End::Renewal } else { End::Asked });
+        let goes_on = waiting::run(config, identity, kube, reason, at, interrupt).await?;
+        return Ok(if goes_on { End::Renewal } else { interrupted_by });
     }
     let me = identity.node();
     let boot = match kube {
-        None => Boot::plain(&config),
+        None => {
+            drop(interrupt);
+            Boot::plain(&config)
+        }
         Some(kube) => {
-            let known = kubernetes::boot(&config, me, kube, &local, &token, stop.wait());
-            match known.await? {
+            let known = kubernetes::boot(&config, me, kube, &local, &token, interrupt).await?;
+            match known {
                 Some(boot) => boot,
-                None => return Ok(End::Asked),
+                None => return Ok(interrupted_by),
             }
         }
     };

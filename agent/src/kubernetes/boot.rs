@@ -205,7 +205,7 @@ struct Known {
 }
 
 /// Founding and peers are given by configuration.
-fn by_list(config: &Config) -> bool {
+pub(super) fn by_list(config: &Config) -> bool {
     !config.peers.is_empty() || !matches!(config.ipalloc_init, Init::Consensus(_))
 }
 

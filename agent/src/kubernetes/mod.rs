@@ -9,6 +9,7 @@ pub mod departures;
 mod judge;
 mod missing_agents;
 mod own_node;
+pub(crate) mod pod_cidr;
 pub(crate) mod publish_events;
 mod recovery;
 mod round;

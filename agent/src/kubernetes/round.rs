@@ -9,10 +9,11 @@ use ipnet::IpNet;
 use weft_host::collections::CollectTree;
 use weft_proto::api::{Condition, Reason};
 use weft_proto::id::{ClusterId, NodeId};
+use weft_proto::ledger::list;
 use weft_proto::wire::v1::{Failure, NodeRecord};
 
 use super::boot::{Memory, mountinfo};
-use super::{Wired, judge, own_node};
+use super::{Wired, judge, own_node, pod_cidr};
 use crate::daemon::{App, archived_state};
 use crate::kubernetes::apiserver_fallback;
 use weft_cluster::consensus::Founding;
@@ -374,6 +375,8 @@ async fn write(
     seen: Option<&Seen>,
     record: &Record,
 ) -> Result<(), KubeError> {
+    let pod_cidrs = pod_cidr::initial_ranges(&app.consensus.ledger()).to_vec();
+    let record = &Record { pod_cidrs, ..record.clone() };
     if state.record.write(&wired.kube, seen, record).await? {
         tracing::info!(contacts = record.contacts.join(" "), "record of the cluster written");
         app.consensus.set_leaving(record.leaving.clone());
@@ -396,11 +399,20 @@ async fn follow(
     let Some(seen) = seen else { return Ok(()) };
     let ledger = app.consensus.ledger();
     let is_member = |node| ledger.member(node).is_some();
+    if let Some(cidrs) = pod_cidr::recorded(&seen.record)
+        && local.cluster.is_none()
+        && pod_cidr::is_automatic(&app.config)
+        && cidrs != app.config.ranges
+    {
+        app.renew(format!("the cluster has the pod CIDR {}", list(&cidrs)));
+    }
     wired.departed().learn(&seen.record.leaving, is_member, Instant::now());
     if local.leads && !local.contacts.is_empty() {
         let contacts = local.contacts.clone();
         let leaving = wired.leaving().unwrap_or_else(|| seen.record.leaving.clone());
-        if (&contacts, &leaving) != (&seen.record.contacts, &seen.record.leaving) {
+        if (&contacts, &leaving) != (&seen.record.contacts, &seen.record.leaving)
+            || seen.record.pod_cidrs != pod_cidr::initial_ranges(&ledger)
+        {
             let turn = seen.record.turn.saturating_add(1);
             let record = Record { contacts, leaving, turn, ..seen.record.clone() };
             return write(app, wired, state, Some(&seen), &record).await;

@@ -243,6 +243,29 @@ impl Config {
         self.values.iter().find(|value| value.name == name).map(|value| value.value.as_str())
     }
 
+    /// Returns true if `IPALLOC_RANGE` was set by a variable or a flag.
+    pub fn has_explicit_range(&self) -> bool {
+        matches!(self.source_of("IPALLOC_RANGE"), Some(Source::Env(_) | Source::Flag(_)))
+    }
+
+    /// Returns where the pod CIDR was discovered, if it was.
+    pub fn range_origin(&self) -> Option<&str> {
+        match self.source_of("IPALLOC_RANGE")? {
+            Source::Discovered(origin) => Some(origin),
+            _ => None,
+        }
+    }
+
+    /// Replaces the default `IPALLOC_RANGE` with the pod CIDRs that were found at `origin`.
+    pub fn set_discovered_range(&mut self, ranges: Vec<IpNet>, origin: &str) {
+        self.show_discovered("IPALLOC_RANGE", shown::Shown::shown(&ranges, ""), origin);
+        self.ranges = ranges;
+    }
+
+    fn source_of(&self, name: &str) -> Option<&Source> {
+        self.values.iter().find(|value| value.name == name).map(|value| &value.source)
+    }
+
     /// Replaces `NODE_IP` with the address that `UPLINK` has selected.
     pub fn set_uplink_address(&mut self, address: IpAddr) {
         self.node_ip = Some(address);

@@ -103,7 +103,7 @@ pub const VARS: &[Var] = &[
         "a network in CIDR form, at least 4 addresses; a comma list of one per family",
     )
     .alias(&["WEAVE_IPALLOC_RANGE"])
-    .help("the pod network"),
+    .help("the pod CIDR; on Kubernetes, the default is the cluster's own if it can be discovered"),
     Var::new(
         "IPALLOC_INIT",
         "consensus",

@@ -16,6 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use ipnet::IpNet;
 use weft_host::collections::CollectTree;
 use weft_proto::id::{ClusterId, NodeId};
 
@@ -37,6 +38,8 @@ pub struct Record {
     pub founded: bool,
     /// Which cluster.
     pub cluster: Option<ClusterId>,
+    /// The pod CIDRs that the cluster was bootstrapped with. Empty if an earlier version wrote it.
+    pub pod_cidrs: Vec<IpNet>,
     /// Where voters are: `HOST` or `HOST:PORT`.
     pub contacts: Vec<String>,
     /// Members whose Nodes are gone, see [`super::departed`].
@@ -111,6 +114,7 @@ fn claim(me: &Me, turn: u64) -> Record {
         founder_id: Some(me.id),
         founded: me.cluster.is_some(),
         cluster: me.cluster,
+        pod_cidrs: Vec::new(),
         contacts: Vec::new(),
         leaving: BTreeSet::new(),
         votes: Votes::default(),
@@ -128,6 +132,10 @@ impl Record {
             founder_id: text("founder-id").parse().ok(),
             founded: text("founded") == "true",
             cluster: text("cluster").parse().ok(),
+            pod_cidrs: text("pod-cidrs")
+                .split_whitespace()
+                .filter_map(|cidr| weft_config::range(cidr).ok())
+                .collect(),
             contacts: super::contacts::parse(text("contacts")),
             leaving: text("leaving")
                 .split_whitespace()
@@ -150,6 +158,10 @@ impl Record {
         let id = self.founder_id.map(|id| id.to_string());
         data.extend(id.map(|id| ("founder-id".to_owned(), id)));
         data.extend(self.cluster.map(|id| ("cluster".to_owned(), id.to_string())));
+        if !self.pod_cidrs.is_empty() {
+            let cidrs: Vec<String> = self.pod_cidrs.iter().map(ToString::to_string).collect();
+            data.insert("pod-cidrs".to_owned(), cidrs.join(" "));
+        }
         if !self.contacts.is_empty() {
             data.insert("contacts".to_owned(), self.contacts.join(" "));
         }
@@ -234,6 +246,7 @@ mod tests {
         ) {
             let record = Record {
                 founder, founder_id: id.map(NodeId), founded, cluster: cluster.map(ClusterId),
+                pod_cidrs: vec!["10.244.0.0/16".parse().unwrap(), "fd00:1::/56".parse().unwrap()],
                 contacts: hosts, leaving, created_by: "weft 1".into(), turn, votes: Votes::default(),
             };
             prop_assert_eq!(Record::read(&record.data()), record);

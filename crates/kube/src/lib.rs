@@ -31,6 +31,7 @@ pub mod nodes;
 mod origin;
 mod outage;
 pub mod pace;
+mod pod_cidr;
 mod pod_names;
 pub mod proxy;
 pub mod record;

@@ -44,6 +44,7 @@ mod moved;
 mod mutants;
 mod nat;
 mod packages;
+mod pod_cidr;
 mod podman;
 mod policy;
 mod policy_compile;

@@ -78,7 +78,15 @@ fn every_rule_has_its_reason() -> Result {
             let all = groups.iter().chain(&resources).chain(&verbs).any(|word| *word == "*");
             ensure!(!all && !verbs.contains("delete"), "more than is needed: {rule}");
             if resources.contains("secrets") || resources.contains("configmaps") {
-                let named = texts(&rule["resourceNames"]) == BTreeSet::from(["weft"]);
+                let names = texts(&rule["resourceNames"]);
+                if names == BTreeSet::from(["kubeadm-config", "kube-flannel-cfg", "canal-config"]) {
+                    ensure!(
+                        resources == ["configmaps"].into() && verbs == ["get"].into(),
+                        "{rule}"
+                    );
+                    continue;
+                }
+                let named = names == BTreeSet::from(["weft"]);
                 ensure!(kind == "Role" && (named || verbs == BTreeSet::from(["create"])), "{rule}");
             }
         }

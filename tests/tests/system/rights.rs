@@ -19,7 +19,7 @@ fn refusals(api: &weft_tests::ApiServer) -> Vec<String> {
 
 /// Founding, Nodes, Events.
 fn life_of_a_node() -> Result<BTreeSet<String>> {
-    let mut cluster = Cluster::builder().kubernetes().start()?;
+    let mut cluster = Cluster::builder().kubernetes().range("").start()?;
     let read = |cluster: &Cluster, what: &str, times: u64| {
         let api = cluster.api()?;
         wait_until(what, SOON, || Ok(api.counts().of(Verb::Get, what).requests >= times))

@@ -60,6 +60,14 @@ impl Consensus {
         let replica = Replica::load(open(state_dir, me).await?).await?;
         Ok(replica.head().cluster)
     }
+
+    /// Reads the ledger in `state_dir`. Like [`Self::cluster_of`], only before [`Self::start`].
+    pub async fn stored_ledger(
+        state_dir: &Path,
+        me: NodeId,
+    ) -> Result<Arc<Ledger>, ConsensusError> {
+        Ok(Replica::load(open(state_dir, me).await?).await?.ledger())
+    }
 }
 
 async fn watch_view(core: Arc<Core>) {

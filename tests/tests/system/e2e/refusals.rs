@@ -96,6 +96,16 @@ fn what_is_set_up_wrong_is_named() -> Result {
         let both = cluster.families().iter().flat_map(|family| [other(*family), family.pods()]);
         named(&cluster, "n2", "RefusedByPeer", &both.collect::<Vec<_>>())
     });
+    report.step("the second manifest without a range adopts the cluster's", || {
+        let second = only(Manifest::load(cluster.kubectl())?, "second")?.change(|manifest| {
+            manifest.daemonset_mut()?["metadata"]["name"] = json!("weft-second");
+            Ok(())
+        })?;
+        second.apply(cluster.kubectl())?;
+        let ready = || AgentOf(cluster.node(2)).ready();
+        let took = cluster.kubectl().wait("the second node's agent", PATIENCE, ready)?;
+        Ok(format!("ready after {:.0} s", took.as_secs_f64()))
+    });
     report.finish()
 }
 

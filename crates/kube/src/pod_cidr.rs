@@ -1,0 +1,126 @@
+//! Reads the cluster's pod CIDR from the configuration of kubeadm and flannel.
+
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::api::{Api, GetParams};
+use kube::core::Request;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::{ApiPermission, Kube, KubeError};
+
+const GET_CONFIG_MAP: ApiPermission = ApiPermission::cluster("get", "configmaps");
+const GET_NODE: ApiPermission = ApiPermission::cluster("get", "nodes");
+/// Namespaces and names of the ConfigMaps in the manifests of flannel and Canal.
+const FLANNEL_CONFIG_MAPS: [(&str, &str); 3] = [
+    ("kube-flannel", "kube-flannel-cfg"),
+    ("kube-system", "kube-flannel-cfg"),
+    ("kube-system", "canal-config"),
+];
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ClusterConfiguration {
+    networking: Networking,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Networking {
+    pod_subnet: String,
+}
+
+fn parse_kubeadm(yaml: &str) -> Vec<IpNet> {
+    let config: ClusterConfiguration = serde_saphyr::from_str(yaml).unwrap_or_default();
+    config.networking.pod_subnet.split(',').filter_map(|cidr| cidr.trim().parse().ok()).collect()
+}
+
+fn parse_flannel(json: &str) -> Vec<IpNet> {
+    let config: Value = serde_json::from_str(json).unwrap_or_default();
+    [("EnableIPv4", true, "Network"), ("EnableIPv6", false, "IPv6Network")]
+        .into_iter()
+        .filter(|(switch, default, _)| config[*switch].as_bool().unwrap_or(*default))
+        .filter_map(|(.., key)| config[key].as_str()?.parse().ok())
+        .collect()
+}
+
+/// Treats a missing object or permission as "not configured". An outage stays an error, because the
+/// caller would otherwise fall back to a pod CIDR that can never be changed.
+fn optional<T>(result: Result<T, KubeError>) -> Result<Option<T>, KubeError> {
+    match result {
+        Err(error) if error.is_away() => Err(error),
+        result => Ok(result.ok()),
+    }
+}
+
+impl Kube {
+    /// Returns kubeadm's `podSubnet`, or nothing if it is not set.
+    pub async fn kubeadm_pod_cidrs(&self) -> Result<Vec<IpNet>, KubeError> {
+        let yaml = self.config_map_entry("kube-system", "kubeadm-config", "ClusterConfiguration");
+        Ok(yaml.await?.as_deref().map(parse_kubeadm).unwrap_or_default())
+    }
+
+    /// Returns flannel's `Network` and `IPv6Network`, or nothing if flannel has no ConfigMap.
+    pub async fn flannel_pod_cidrs(&self) -> Result<Vec<IpNet>, KubeError> {
+        for (namespace, name) in FLANNEL_CONFIG_MAPS {
+            if let Some(json) = self.config_map_entry(namespace, name, "net-conf.json").await? {
+                return Ok(parse_flannel(&json));
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Returns true if this Node has a `spec.podCIDR`, which shows that the cluster has a pod CIDR.
+    pub async fn node_has_pod_cidr(&self) -> Result<bool, KubeError> {
+        let get = async {
+            let request = Request::new("/api/v1/nodes").get(self.node_name(), &GetParams::any());
+            self.client().request::<Value>(request.map_err(kube::Error::BuildRequest)?).await
+        };
+        let node = optional(self.try_hint(GET_NODE, get).await)?.unwrap_or_default();
+        Ok(node["spec"]["podCIDR"].as_str().is_some_and(|cidr| !cidr.is_empty()))
+    }
+
+    async fn config_map_entry(
+        &self,
+        namespace: &str,
+        name: &str,
+        key: &str,
+    ) -> Result<Option<String>, KubeError> {
+        let maps: Api<ConfigMap> = Api::namespaced(self.client(), namespace);
+        let map = optional(self.try_hint(GET_CONFIG_MAP, maps.get(name)).await)?;
+        Ok(map.and_then(|map| map.data?.remove(key)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_proto::ledger::list;
+
+    use super::*;
+
+    #[test]
+    fn kubeadm_names_one_cidr_per_family_or_none() {
+        let parse = |networking: &str| {
+            let yaml = format!("apiServer: {{}}\nkind: ClusterConfiguration\n{networking}");
+            parse_kubeadm(&yaml)
+        };
+        let dual = parse("networking:\n  dnsDomain: a\n  podSubnet: fd00:1::/56,10.244.0.0/16\n");
+        assert_eq!(dual, ["fd00:1::/56", "10.244.0.0/16"].map(|cidr| cidr.parse().unwrap()));
+        for without in ["networking:\n  serviceSubnet: 10.96.0.0/12\n", "", "networking: ["] {
+            assert_eq!(parse(without), []);
+        }
+    }
+
+    #[test]
+    fn only_flannels_enabled_families_count() {
+        let parse = |switches: &str| {
+            parse_flannel(&format!(
+                r#"{{{switches}"Network":"10.244.0.0/16","IPv6Network":"fd00:1::/56"}}"#
+            ))
+        };
+        assert_eq!(list(&parse("")), "10.244.0.0/16");
+        assert_eq!(parse(r#""EnableIPv6":true,"#).len(), 2);
+        assert_eq!(list(&parse(r#""EnableIPv4":false,"EnableIPv6":true,"#)), "fd00:1::/56");
+        assert_eq!(parse_flannel("[]"), []);
+    }
+}
