@@ -17,6 +17,17 @@ pub(super) fn wrong(path: &str, expected: &str) -> CniError {
     CniError::new(code::DECODE, format!("{path} is not {expected}"))
 }
 
+/// Like [`wrong`], and points out a number or a boolean that is written in quotes.
+fn wrong_type(path: &str, expected: &str, value: &Value) -> CniError {
+    let is_literal = |text: &&str| text.parse::<u64>().is_ok() || text.parse::<bool>().is_ok();
+    match value.as_str().filter(is_literal) {
+        Some(text) => {
+            wrong(path, &format!("{expected} but the string \"{text}\": remove the quotes"))
+        }
+        None => wrong(path, expected),
+    }
+}
+
 /// A string; empty if absent.
 pub(super) fn string(
     object: &Map<String, Value>,
@@ -40,7 +51,7 @@ pub(super) fn number(
         None => Ok(None),
         Some(value) => match value.as_u64() {
             Some(number) => Ok(Some(number)),
-            None => Err(wrong(&format!("{path}{key}"), "a whole number from 0")),
+            None => Err(wrong_type(&format!("{path}{key}"), "a non-negative integer", value)),
         },
     }
 }
@@ -54,7 +65,7 @@ pub(super) fn boolean(
     match get(object, key) {
         None => Ok(None),
         Some(Value::Bool(value)) => Ok(Some(*value)),
-        Some(_) => Err(wrong(&format!("{path}{key}"), "true or false")),
+        Some(value) => Err(wrong_type(&format!("{path}{key}"), "true or false", value)),
     }
 }
 
@@ -81,5 +92,20 @@ pub(super) fn list<'a>(
         None => Ok(&[]),
         Some(Value::Array(items)) => Ok(items),
         Some(_) => Err(wrong(&format!("{path}{key}"), "a list")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quoted_number_or_boolean_is_pointed_out() {
+        let object = serde_json::json!({ "mtu": "1400", "on": "true", "rate": -1 });
+        let object = object.as_object().unwrap();
+        let message = |key| number(object, key, "").unwrap_err().to_string();
+        assert!(message("mtu").contains("but the string \"1400\": remove the quotes"));
+        assert!(message("rate").contains("rate is not a non-negative integer"));
+        assert!(boolean(object, "on", "").unwrap_err().to_string().contains("remove the quotes"));
     }
 }
