@@ -14,7 +14,10 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{
+    ClientConfig, DigitallySignedStruct, InconsistentKeys, RootCertStore, SignatureScheme,
+};
 
 use super::connect::chain;
 use weft_host::lock;
@@ -131,9 +134,13 @@ impl Access {
         };
         match &self.identity {
             None => Ok(builder.with_no_client_auth()),
-            Some((chain, key)) => builder
-                .with_client_auth_cert(chain.clone(), key.clone_key())
-                .map_err(|e| format!("the client certificate and its key cannot be used: {e}")),
+            Some((chain, key)) => {
+                let identity =
+                    certified_key(chain, key, builder.crypto_provider()).map_err(|e| {
+                        format!("the client certificate and its key cannot be used: {e}")
+                    })?;
+                Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))))
+            }
         }
     }
 
@@ -150,6 +157,22 @@ impl Access {
         };
         headers.insert(AUTHORIZATION, authorization);
         Ok(())
+    }
+}
+
+/// Pairs a client certificate with its key. rustls cannot parse X.509 v1 certificates, which
+/// `openssl x509 -req` makes and the API server accepts, so for those the server checks the pair.
+fn certified_key(
+    chain: &[CertificateDer<'static>],
+    key: &PrivateKeyDer<'static>,
+    provider: &CryptoProvider,
+) -> Result<CertifiedKey, rustls::Error> {
+    let key = provider.key_provider.load_private_key(key.clone_key())?;
+    let certified = CertifiedKey::new(chain.to_vec(), key);
+    match certified.keys_match() {
+        Ok(()) | Err(rustls::Error::InconsistentKeys(InconsistentKeys::Unknown)) => Ok(certified),
+        Err(error) if error.to_string().contains("UnsupportedCertVersion") => Ok(certified),
+        Err(error) => Err(error),
     }
 }
 

@@ -164,3 +164,51 @@ fn files_that_are_none_are_named() {
     assert!(private_key(AUTHORITY.as_bytes()).unwrap_err().contains("no usable key"));
     assert_eq!(bearer("a\nb").unwrap_err(), "the token has bytes that no header can have");
 }
+
+/// An X.509 v1 certificate for [`SERVER_KEY`], from `openssl x509 -req` without extensions.
+const VERSION_1: &str = "-----BEGIN CERTIFICATE-----
+MIIBGjCBwQIUMwipGL/2XMTNf0Ul/bMWGICtlkgwCgYIKoZIzj0EAwIwDzENMAsG
+A1UEAwwEd2VmdDAgFw0yNjEyMjYxMjIzNTlaGA8yMTI2MTIwMjEyMjM1OVowDzEN
+MAsGA1UEAwwEd2VmdDBZMBMGByqGSM49AgEGCCqGSM49AwEHA0IABEHL7MXUUY0C
+Yqi1mano0KrvQ/vx/Zj+eV+YDBsIvEolHp+nu6YDamOeImgNjfj7ICcuOLJPzEyP
+soBtmnEv64MwCgYIKoZIzj0EAwIDSAAwRQIgGlnZQI8qQWc3wpFLXjwRV7A7KWR6
+csJbvbf4MlEiePUCIQDqBSpsCyMgi/YSnNmsApwDfMt0EgST0pWXoJfo72N3ww==
+-----END CERTIFICATE-----
+";
+
+#[tokio::test]
+async fn a_version_1_client_certificate_is_accepted_but_a_wrong_key_is_not() {
+    let (address, server) = serve(1);
+    let with = |certificate: &str| {
+        let chain = certificates(certificate.as_bytes()).unwrap();
+        let identity = Some((chain, private_key(SERVER_KEY.as_bytes()).unwrap()));
+        Access { identity, ..access(address, Trust::Anybody) }
+    };
+    assert!(with(VERSION_1).tls_config().unwrap().client_auth_cert_resolver.has_certs());
+    assert_eq!(ask(with(VERSION_1)).await, Ok("v1.30.0".to_owned()));
+    server.join().unwrap();
+    assert!(with(AUTHORITY).tls_config().unwrap_err().contains("KeyMismatch"));
+}
+
+#[test]
+fn a_list_of_kubeconfig_files_is_merged_as_kubectl_does() {
+    let (first, second) = (TempDir::new(), TempDir::new());
+    let cluster = |server| format!("clusters: [{{name: c, cluster: {{server: '{server}'}}}}]\n");
+    let context = "contexts: [{name: x, context: {cluster: c, user: u}}]\ncurrent-context: x\n";
+    let user = "users: [{name: u, user: {tokenFile: token}}]\ncurrent-context: other\n";
+    file(&second, "token", "sesame");
+    let paths = [
+        first.join("missing"),
+        file(&first, "config", &(cluster("https://first") + context)),
+        file(&second, "config", &(cluster("https://second") + user)),
+    ];
+    let read = |paths: &[PathBuf]| {
+        crate::kubeconfig::read(std::path::Path::new(&std::env::join_paths(paths).unwrap()))
+    };
+    let merged = read(&paths).unwrap();
+    assert_eq!(merged.url.host(), Some("first"));
+    let Credential::File(token) = merged.credential else { panic!("no token file") };
+    assert_eq!(token.header(Instant::now()), "Bearer sesame");
+    let missing = read(&[first.join("a"), first.join("b")]);
+    assert_eq!(missing.err().as_deref(), Some("none of these files exists"));
+}

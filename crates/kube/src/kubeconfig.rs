@@ -83,14 +83,49 @@ impl std::fmt::Debug for User {
     }
 }
 
-/// The access that a file's current context gives.
+/// Returns the access that the current context gives. `path` is one file, or a list separated by
+/// colons. As with kubectl, missing files of a list are skipped, and the first definition wins.
 pub(crate) fn read(path: &Path) -> Result<Access, Why> {
+    let paths: Vec<PathBuf> = std::env::split_paths(path).collect();
+    if paths.len() == 1 || path.exists() {
+        return access(load(path)?, path.parent().unwrap_or(Path::new("/")));
+    }
+    let existing: Vec<&PathBuf> = paths.iter().filter(|path| path.exists()).collect();
+    if existing.is_empty() {
+        return Err("none of these files exists".to_owned());
+    }
+    let mut merged = File::default();
+    for path in existing {
+        let file = load(path).map_err(|why| format!("{}: {why}", path.display()))?;
+        merged.append(file, path.parent().unwrap_or(Path::new("/")));
+    }
+    access(merged, Path::new("/"))
+}
+
+impl File {
+    /// Adds the entries of `other` behind the own ones, with its paths resolved against `dir`.
+    fn append(&mut self, mut other: Self, dir: &Path) {
+        let clusters = other.clusters.iter_mut().flatten().filter_map(|it| it.cluster.as_mut());
+        let users = other.users.iter_mut().flatten().filter_map(|it| it.user.as_mut());
+        let user_paths = users
+            .flat_map(|it| [&mut it.token_file, &mut it.client_certificate, &mut it.client_key]);
+        let paths = clusters.map(|it| &mut it.certificate_authority).chain(user_paths).flatten();
+        for path in paths.filter(|path| !path.as_os_str().is_empty()) {
+            *path = dir.join(&*path);
+        }
+        self.clusters.get_or_insert_default().extend(other.clusters.into_iter().flatten());
+        self.users.get_or_insert_default().extend(other.users.into_iter().flatten());
+        self.contexts.get_or_insert_default().extend(other.contexts.into_iter().flatten());
+        self.current_context = some(self.current_context.take()).or(other.current_context);
+    }
+}
+
+fn load(path: &Path) -> Result<File, Why> {
     let text = std::fs::read_to_string(path).map_err(|e| e.to_string())?;
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
     // The first lines say what and where; more would show the file, and secrets are in it.
-    let file: File = serde_saphyr::from_str(text)
-        .map_err(|e| e.to_string().lines().next().unwrap_or_default().to_owned())?;
-    access(file, path.parent().unwrap_or(Path::new("/")))
+    serde_saphyr::from_str(text)
+        .map_err(|e| e.to_string().lines().next().unwrap_or_default().to_owned())
 }
 
 /// Paths are relative to `dir`.

@@ -105,7 +105,7 @@ mod tests {
             parse_kubeadm(&yaml)
         };
         let dual = parse("networking:\n  dnsDomain: a\n  podSubnet: fd00:1::/56,10.244.0.0/16\n");
-        assert_eq!(dual, ["fd00:1::/56", "10.244.0.0/16"].map(|cidr| cidr.parse().unwrap()));
+        assert_eq!(list(&dual), "fd00:1::/56,10.244.0.0/16");
         for without in ["networking:\n  serviceSubnet: 10.96.0.0/12\n", "", "networking: ["] {
             assert_eq!(parse(without), []);
         }
