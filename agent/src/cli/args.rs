@@ -87,7 +87,7 @@ pub(super) enum Cmd {
     },
     /// Effective configuration and where each value came from
     Config {
-        /// Ask the running agent instead of reading this environment
+        /// Always ask the running agent, even if this environment sets something else
         #[arg(long)]
         running: bool,
         #[command(flatten)]

@@ -9,6 +9,7 @@ mod flows;
 mod out;
 mod recover;
 mod remote;
+mod running_config;
 mod takeover;
 mod ui;
 
@@ -30,7 +31,7 @@ use args::{Cli, Cmd, PolicyCmd};
 use client::Client;
 pub(crate) use explain::explanation;
 use out::{Out, complain};
-use weft_config::{Config, ConfigErrors, Env, Flags, LogFormat, ProcessEnv, VARS, fingerprint};
+use weft_config::{Config, ConfigErrors, Env, Flags, LogFormat, ProcessEnv, VARS};
 
 /// Exit code for a wrong command line or configuration (sysexits.h EX_USAGE).
 const USAGE: u8 = 64;
@@ -86,10 +87,7 @@ fn dispatch(cli: Cli, flags: &Flags, env: &dyn Env, hooks: Hooks) -> ExitCode {
         Some(Cmd::Lab { args }) => finish((hooks.lab)(args)),
         Some(Cmd::Version { output }) => finish(version(hooks.commit, output.output)),
         Some(Cmd::Config { running: false, output }) => match Config::parse(env, flags) {
-            Ok(config) => {
-                let named = config.password.first().map(|key| fingerprint(key));
-                finish(show_config(&config.report(named), output.output))
-            }
+            Ok(config) => finish(show_config(&running_config::report(&config), output.output)),
             Err(errors) => refuse(&errors),
         },
         Some(Cmd::Takeover { nodes, all: false, check: false, undo, finish: ends, output })
@@ -100,7 +98,10 @@ fn dispatch(cli: Cli, flags: &Flags, env: &dyn Env, hooks: Hooks) -> ExitCode {
                 return ExitCode::from(USAGE);
             }
             match Config::parse(env, flags) {
-                Ok(config) => finish(report_takeover(&config, output.output)),
+                Ok(mut config) => {
+                    running_config::adopt_discovered(&mut config);
+                    finish(report_takeover(&config, output.output))
+                }
                 Err(errors) => refuse(&errors),
             }
         }

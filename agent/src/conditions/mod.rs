@@ -9,6 +9,7 @@ pub(crate) mod history;
 mod members;
 pub(crate) mod readiness;
 mod refusals;
+pub(crate) mod settings;
 mod severity;
 mod supply;
 

@@ -121,6 +121,7 @@ impl<'a> Follower<'a> {
             let ignored = member.and_then(|_| ignored(&app.config.ranges, ledger));
             app.condition(Reason::RangeIgnored, ignored);
         }
+        app.mesh.set_members(ledger.members().map(|(node, _)| node).collect());
         app.mesh.set_quarantine(Duration::from_millis(ledger.quarantine_ms()));
         self.ledger = Some(Arc::clone(ledger));
         self.stale = true;

@@ -6,14 +6,24 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::App;
-use weft_config::{ProcessEnv, accepted, key_file, remarks};
+use crate::conditions::settings::comment_as_key;
+use weft_config::{ProcessEnv, accepted, key_file, member_only_key, remarks};
 use weft_host::machine;
 use weft_host::rate_limit::LogDedup;
+use weft_proto::api::Reason;
 
 /// How often.
 const LOOK: Duration = Duration::from_secs(10);
 /// A fingerprint takes its time.
 const SOON: Duration = Duration::from_millis(500);
+
+impl App {
+    /// Replaces the cluster keys while the agent runs.
+    pub(crate) fn set_cluster_keys(&self, keys: &[String]) {
+        self.mesh.set_keys(&accepted(keys), member_only_key(keys));
+        self.condition(Reason::CommentAsKey, comment_as_key(keys));
+    }
+}
 
 /// For ever.
 pub(crate) async fn follow(app: Arc<App>) {
@@ -55,7 +65,7 @@ impl Followed {
                 if keys != self.known {
                     tracing::info!(keys = keys.len(), "the cluster key has changed in its file");
                     remarks(&keys).iter().for_each(|why| tracing::warn!("PASSWORD_FILE: {why}"));
-                    app.mesh.set_keys(&accepted(&keys));
+                    app.set_cluster_keys(&keys);
                     self.known = keys;
                 }
             }

@@ -277,6 +277,7 @@ async fn serve(mut config: Config) -> Result<End> {
         before,
         config,
     });
+    app.condition(Reason::CommentAsKey, crate::conditions::settings::comment_as_key(&boot.keys));
     answer_others(&mesh, Arc::downgrade(&app) as Weak<dyn Asked>);
     let guard = identity_guard(&app.config, &mesh, consensus, Arc::clone(&ipam), &ledger, &found);
     guard.close(me);
@@ -427,6 +428,7 @@ pub(crate) fn mesh_config(
         ranges,
         session,
         keys: accepted(&boot.keys),
+        member_only_key: weft_config::member_only_key(&boot.keys).map(str::to_owned),
         targets: boot.targets.clone(),
         conn_limit: config.conn_limit,
         underlay,

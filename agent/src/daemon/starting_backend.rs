@@ -162,6 +162,7 @@ impl Backend for StartingBackend {
     fn status(&self) -> Status {
         let mut conditions = self.conditions();
         explain_unready(&mut conditions, &self.readiness());
+        conditions.extend(crate::conditions::settings::unknown_variables(&self.config));
         Status {
             health: conditions.iter().map(|c| c.health).max().unwrap_or_default(),
             node: NodeStatus {

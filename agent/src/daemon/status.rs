@@ -129,6 +129,7 @@ impl App {
         all.extend(self.feed_conditions());
         let ledger = self.consensus.ledger();
         all.extend(self.unknown_addresses(&ledger));
+        all.extend(crate::conditions::settings::unknown_variables(&self.config));
         all.extend(open_mesh(mesh.keyed, self.config.mesh_port));
         let refusals = self.mesh.refusals();
         let here = Here {

@@ -277,7 +277,7 @@ async fn keys(app: &App, wired: &Wired, state: &mut State, local: &Local) -> Res
             keys = keys.len(),
             "the cluster key has changed: the mesh takes the new one"
         );
-        app.mesh.set_keys(&weft_config::accepted(&keys));
+        app.set_cluster_keys(&keys);
         state.keys.clone_from(&keys);
         wired.keep(move |cache| cache.keys.clone_from(&keys)).await;
     }

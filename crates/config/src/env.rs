@@ -13,6 +13,8 @@ use super::words;
 pub trait Env {
     /// A variable, if it is set (to anything, also to nothing).
     fn get(&self, name: &str) -> Option<String>;
+    /// Returns the names of all variables.
+    fn names(&self) -> Vec<String>;
     /// A file named by a variable (`PASSWORD_FILE`).
     fn read_file(&self, path: &Path) -> io::Result<Vec<u8>>;
     /// Other users of this machine can read or change it.
@@ -35,6 +37,10 @@ impl Env for ProcessEnv {
         });
         // Lossy: a value that is not UTF-8 must be refused as malformed, not taken for unset.
         value.map(|value| value.to_string_lossy().into_owned())
+    }
+
+    fn names(&self) -> Vec<String> {
+        std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()).collect()
     }
 
     fn read_file(&self, path: &Path) -> io::Result<Vec<u8>> {
@@ -77,6 +83,10 @@ impl MapEnv {
 impl Env for MapEnv {
     fn get(&self, name: &str) -> Option<String> {
         self.vars.get(name).cloned()
+    }
+
+    fn names(&self) -> Vec<String> {
+        self.vars.keys().cloned().collect()
     }
 
     fn read_file(&self, path: &Path) -> io::Result<Vec<u8>> {

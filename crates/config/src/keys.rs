@@ -63,6 +63,17 @@ pub(super) fn bare(line: &str) -> &str {
     if key.is_empty() { line } else { key }
 }
 
+/// Returns true if one of these keys is a comment line.
+pub fn has_comment_key(keys: &[String]) -> bool {
+    keys.iter().any(|key| is_comment(key))
+}
+
+/// Returns the comment above the real key, if there is one. It is easy to guess, so it must be
+/// accepted only from nodes that are members already.
+pub fn member_only_key(keys: &[String]) -> Option<&str> {
+    keys.iter().skip(1).map(String::as_str).find(|key| is_comment(key))
+}
+
 /// All that a node with these keys accepts as proof; the first still signs.
 pub fn accepted(keys: &[String]) -> Vec<String> {
     let mut all = keys.to_vec();
@@ -109,8 +120,8 @@ pub fn remarks(keys: &[String]) -> Vec<String> {
     } else if !comments.is_empty() {
         remarks.push(
             "to nodes with an earlier version of weft, the comment in the first line is a cluster \
-             key, so it is accepted as one: whoever knows it can join. Move it below the key once \
-             all nodes have this version"
+             key, so it is accepted from existing members. Move it below the key once all nodes \
+             have this version"
                 .to_owned(),
         );
     }
@@ -215,6 +226,18 @@ mod tests {
     }
 
     #[test]
+    fn only_a_comment_above_a_real_key_is_restricted_to_members() {
+        for (file, expected) in [
+            (format!("# of site B\n{KEY}"), Some("# of site B")),
+            (format!("\u{feff}#prod\r\nPASSWORD={KEY}\r\nold"), Some("\u{feff}#prod")),
+            (format!("{KEY}\n# of site B"), None),
+            ("# the only line".to_owned(), None),
+        ] {
+            assert_eq!(member_only_key(&keys(&file).unwrap()), expected, "{file:?}");
+        }
+    }
+
+    #[test]
     fn an_encoding_is_read_or_named() {
         let utf16 = |bytes: fn(u16) -> [u8; 2], mark: &str| -> Vec<u8> {
             format!("{mark}{KEY}\r\n").encode_utf16().flat_map(bytes).collect()
@@ -232,7 +255,7 @@ mod tests {
     fn what_surprises_is_said() {
         let said = |text: &str| remarks(&keys(text).unwrap()).join("\n");
         assert_eq!(said(KEY), "");
-        assert!(said(&format!("# of site B\n{KEY}")).contains("whoever knows it can join"));
+        assert!(said(&format!("# of site B\n{KEY}")).contains("accepted from existing members"));
         assert!(said("# of site B").contains("a comment only"));
         assert!(said("#the-key-of-site-B-and-C").contains("put a space behind it"));
         assert!(said(&format!("{KEY} ")).contains("something around"));

@@ -6,6 +6,7 @@ mod error;
 pub mod fingerprint;
 pub mod keys;
 mod log;
+mod misspelled;
 mod reader;
 pub mod saved;
 mod shown;
@@ -26,7 +27,8 @@ use tracing_subscriber::filter::Targets;
 pub use env::{Env, MapEnv, ProcessEnv};
 pub use error::{ConfigError, ConfigErrors};
 pub use fingerprint::fingerprint;
-pub use keys::{accepted, key_file, keys, remarks, text};
+pub use keys::{accepted, has_comment_key, key_file, keys, member_only_key, remarks, text};
+pub use misspelled::Misspelled;
 pub use uplink::UplinkSelector;
 pub use value::{Callers, Init, LogFormat, duration, is_target, range};
 pub use vars::{VARS, Var, var};
@@ -190,6 +192,8 @@ pub struct Config {
     pub values: Vec<Effective>,
     /// Usable, but worth a line in the log.
     pub warnings: Vec<String>,
+    /// Variables that look like misspelled settings. Each has a line in `warnings`, too.
+    pub misspelled: Vec<Misspelled>,
 }
 
 /// How the API server is found.
@@ -376,8 +380,11 @@ fn read(r: &mut Reader<'_>) -> Config {
     let peers = r.get("KUBE_PEERS", Vec::new(), value::peers);
     let hidden = peers.iter().filter_map(|peer| value::hidden_port(peer, mesh_port));
     r.warnings.extend(hidden.map(|why| format!("KUBE_PEERS: {why}")));
+    let misspelled = misspelled::find(r.env);
+    r.warnings.extend(misspelled.iter().map(ToString::to_string));
 
     Config {
+        misspelled,
         ipalloc_init: r.get("IPALLOC_INIT", Init::Consensus(None), value::init),
         mtu: r.get("MTU", None, value::mtu),
         peers,

@@ -28,6 +28,10 @@ impl Env for Given<'_> {
         self.0.iter().rev().find(|(known, _)| known == name).map(|(_, value)| value.clone())
     }
 
+    fn names(&self) -> Vec<String> {
+        self.0.iter().map(|(name, _)| name.clone()).collect()
+    }
+
     fn read_file(&self, path: &Path) -> io::Result<Vec<u8>> {
         ProcessEnv.read_file(path)
     }

@@ -130,9 +130,15 @@ impl MeshHandle {
 
     /// Other cluster keys: the first signs, all verify. Connections of one that is not among
     /// them end within a minute.
-    pub fn set_keys(&self, keys: &[String]) {
+    /// Only members of the cluster may use the key `member_only`.
+    pub fn set_keys(&self, keys: &[String], member_only: Option<&str>) {
         *self.state.transport.keys.write().unwrap_or_else(PoisonError::into_inner) =
-            ClusterKeys::new(keys);
+            ClusterKeys::restricted(keys, member_only);
+    }
+
+    /// Sets the nodes that may use the member-only key.
+    pub fn set_members(&self, members: BTreeSet<NodeId>) {
+        *lock(&self.state.bounds.members) = members;
     }
 
     /// This replica's position, which goes with every comparison.

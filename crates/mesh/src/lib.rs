@@ -53,6 +53,8 @@ pub struct MeshConfig {
     pub session: u64,
     /// Cluster keys: the first signs, all verify. None: everybody is let in.
     pub keys: Vec<String>,
+    /// One of `keys` that only members of the cluster may use.
+    pub member_only_key: Option<String>,
     /// `KUBE_PEERS`: host or host:port; without a port, that of `bind`.
     pub targets: Vec<String>,
     /// `CONN_LIMIT`; 0 is none.
@@ -133,7 +135,8 @@ impl Mesh {
             ..NodeRecord::new(me, &config.name, config.session)
         };
         let software = own.software.clone();
-        let keys = auth::ClusterKeys::new(&config.keys);
+        let keys = auth::ClusterKeys::restricted(&config.keys, config.member_only_key.as_deref());
+        let former_peers = config.places.keys().copied().collect();
         if !keys.keyed() {
             tracing::warn!(
                 "open mesh: no PASSWORD is set, every host that reaches UDP port {} may join",
@@ -198,6 +201,7 @@ impl Mesh {
                 on_head: ledger_heads::LedgerHeadListener::default(),
             },
             bounds: state::ClusterBounds {
+                members: Mutex::new(former_peers),
                 ranges: RwLock::new(config.ranges),
                 former_ranges: RwLock::default(),
                 cluster: Mutex::new(None),

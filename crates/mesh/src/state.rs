@@ -123,6 +123,8 @@ pub(crate) struct Gossip {
 
 /// To which cluster this node belongs, as far as it knows.
 pub(crate) struct ClusterBounds {
+    /// The ledger's members; until the ledger is read, the peers of the agent's previous run.
+    pub(crate) members: Mutex<BTreeSet<NodeId>>,
     pub(crate) ranges: RwLock<Vec<IpNet>>,
     pub(crate) former_ranges: RwLock<Vec<Vec<IpNet>>>,
     pub(crate) cluster: Mutex<Option<ClusterId>>,

@@ -97,6 +97,7 @@ reasons! {
         CniInstall [StopsPods],
         CniNotFirst,
         CniUnread,
+        CommentAsKey,
         ConntrackFull,
         DataPath [LoggedWhenFound],
         Detour [LoggedWhenFound],
@@ -143,6 +144,7 @@ reasons! {
         ServiceSilent,
         TakeoverClash,
         TakeoverUnfinished,
+        UnknownVariable,
     }
     // In the same order.
     Effect {

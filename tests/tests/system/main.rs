@@ -58,6 +58,7 @@ mod rights;
 mod scale_down;
 mod scripts;
 mod services;
+mod settings;
 mod storm;
 mod surroundings;
 mod takeover;

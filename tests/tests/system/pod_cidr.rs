@@ -66,7 +66,8 @@ fn start(cluster: &mut Cluster, numbers: &[usize]) -> Result {
 
 /// Checks that pods on these nodes get addresses in `expected` and reach each other.
 fn assert_pod_cidr(cluster: &Cluster, numbers: &[usize], expected: &str) -> Result {
-    let expected: Vec<IpNet> = expected.split(',').map(str::parse).collect::<Result<_, _>>()?;
+    let expected: Vec<IpNet> =
+        expected.split(',').map(str::parse).collect::<std::result::Result<_, _>>()?;
     let pods = cluster.add_pods_on(numbers)?;
     for (number, pod) in numbers.iter().zip(&pods) {
         let status = cluster.node(*number).status()?;

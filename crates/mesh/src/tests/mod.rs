@@ -36,6 +36,7 @@ fn config(name: &str) -> MeshConfig {
         ranges: vec!["10.32.0.0/12".parse().unwrap()],
         session: now_ms(),
         keys: vec!["secret".to_owned()],
+        member_only_key: None,
         targets: vec![],
         conn_limit: 0,
         underlay: vec![],

@@ -43,7 +43,7 @@ fn a_mended_key_ends_the_refusal() {
     let wrong = vec!["other".to_owned()];
     let b = start(MeshConfig { keys: wrong, targets: vec![a.target()], ..config("b") });
     refused_both(&a, &b, Failure::WRONG_KEY);
-    b.mesh.set_keys(&["secret".to_owned()]);
+    b.mesh.set_keys(&["secret".to_owned()], None);
     let nodes = [a, b];
     all_see_all(&nodes);
     let late = Failure { code: Failure::WRONG_KEY, message: "the cluster key differs".to_owned() };
@@ -68,7 +68,7 @@ fn keys_are_rotated_without_a_break() {
     until("b and c cannot talk", || {
         b.counter("handshake_wrong_key") + c.counter("handshake_wrong_key") > 0
     });
-    b.mesh.set_keys(&["new".to_owned(), "secret".to_owned()]);
+    b.mesh.set_keys(&["new".to_owned(), "secret".to_owned()], None);
     all_see_all(&[a, b, c]);
 }
 
@@ -77,7 +77,7 @@ fn who_came_by_a_key_that_is_taken_out_is_put_out() {
     let nodes = cluster(&["a", "b"]);
     all_see_all(&nodes);
     let [a, b] = &nodes[..] else { unreachable!() };
-    a.mesh.set_keys(&["new".to_owned()]);
+    a.mesh.set_keys(&["new".to_owned()], None);
     until("its connection ends, and it gets no other", || {
         a.established() == 0 && b.refused_with(Failure::WRONG_KEY).is_some()
     });

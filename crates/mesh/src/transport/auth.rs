@@ -33,6 +33,8 @@ pub struct ClusterKeys {
     keys: Vec<hmac::Key>,
     /// The first as it was given; none if everybody is let in.
     first: Option<String>,
+    /// Index of a key that only members of the cluster may use.
+    member_only: Option<usize>,
 }
 
 /// Why a proof fits none of this node's keys.
@@ -75,7 +77,19 @@ impl ClusterKeys {
         if keys.is_empty() {
             keys.push(no_key());
         }
-        Self { keys, first: given().next().cloned() }
+        Self { keys, first: given().next().cloned(), member_only: None }
+    }
+
+    /// Like [`Self::new`], but only members may use the password `member_only`.
+    pub(crate) fn restricted(passwords: &[String], member_only: Option<&str>) -> Self {
+        let mut given = passwords.iter().filter(|password| !password.is_empty());
+        let member_only = given.position(|password| Some(password.as_str()) == member_only);
+        Self { member_only, ..Self::new(passwords) }
+    }
+
+    /// Returns true if only members may use the key that [`Self::verify`] has found.
+    pub(crate) fn is_member_only(&self, which: usize) -> bool {
+        self.member_only == Some(which)
     }
 
     /// True if there is a password.

@@ -94,12 +94,12 @@ fn prove(
     key: NodeId,
     peer: &Hello,
 ) -> Result<usize, Failure> {
-    let proved = state.transport.keys.read().unwrap_or_else(PoisonError::into_inner).verify(
-        role,
-        exporter,
-        key,
-        &peer.proof,
-    );
+    let is_member = lock(&state.bounds.members).contains(&key);
+    let proved = {
+        let keys = state.transport.keys.read().unwrap_or_else(PoisonError::into_inner);
+        let which = keys.verify(role, exporter, key, &peer.proof);
+        which.filter(|which| is_member || !keys.is_member_only(*which))
+    };
     let Some(which) = proved.filter(|_| peer.node == key) else {
         let why = mismatch(state, role, exporter, key, peer);
         let message = why.message(&printable(&peer.name, 253));

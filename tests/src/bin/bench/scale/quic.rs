@@ -93,6 +93,7 @@ fn start(runtime: &Handle, number: usize, contacts: &[usize]) -> Result<MeshHand
         ranges: vec!["10.32.0.0/12".parse()?],
         session: SESSION,
         keys: vec!["a key for benchmarks only".to_owned()],
+        member_only_key: None,
         targets: contacts.iter().map(target).collect::<Result<_>>()?,
         conn_limit: 0,
         underlay: Vec::new(),
