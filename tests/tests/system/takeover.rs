@@ -325,8 +325,10 @@ fn a_node_goes_back_to_weave_net_though_its_agent_has_ended() -> Result<()> {
     let (mut cluster, mut old) = taken_over(OldNetwork::Weave)?;
     let netns = cluster.node(1).netns();
     let account = old.agents.remove(0).stop().context("it panicked")?;
-    let routes = netns.exec(&["ip", "route"])?;
-    assert!(routes.contains("10.32.0.0/26"), "{routes}");
+    // A node is ready as soon as it can accept an ADD, which may be before it has its routes.
+    wait_until("weft's routes, which keep that agent from starting", PATIENCE, || {
+        Ok(netns.exec(&["ip", "route"])?.contains("10.32.0.0/26"))
+    })?;
     set(&mut cluster, 1, "undo");
     cluster.node_mut(1).terminate()?;
     cluster.node_mut(1).start()?;
