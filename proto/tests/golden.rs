@@ -221,6 +221,7 @@ fn all() -> Vec<(String, String)> {
         golden.add(name, &TakeoverAsk { wish: Some(wish) });
     }
     golden.add("takeover_reply", &TakeoverReply { json: b"{}".to_vec() });
+    golden.add("takeover_probe", &TakeoverProbe { json: b"{}".to_vec() });
     golden.add("diagnose_ask", &DiagnoseAsk { json: b"{}".to_vec() });
     golden.add("diagnose_reply", &DiagnoseReply { json: b"{}".to_vec() });
     golden.0

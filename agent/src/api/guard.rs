@@ -82,8 +82,17 @@ fn check(api: &Api, request: &Request) -> Result<(), Refusal> {
     let path = request.uri().path();
     let reads = [Method::GET, Method::HEAD].contains(request.method());
     let open = local.callers == Callers::Any && (path == "/ip" || path.starts_with("/ip/"));
-    if reads || open || has_token(&local.token, request) {
+    let lists_pods = path == "/v1/takeover";
+    if reads && !lists_pods || open || has_token(&local.token, request) {
         return Ok(());
+    }
+    if reads {
+        return Err(Refusal(
+            "token",
+            StatusCode::FORBIDDEN,
+            "this request lists the pods of all nodes and needs the local token: \
+             send the content of the file `token` in the agent's RUN_DIR as header x-weft-token",
+        ));
     }
     Err(Refusal(
         "token",

@@ -75,6 +75,15 @@ impl Client {
         serde_json::from_str(&body).map_err(|error| self.strange(error.to_string()))
     }
 
+    /// Reads JSON from a route that needs the token.
+    pub(super) fn get_json_with_token<T: DeserializeOwned>(
+        &self,
+        path: &str,
+    ) -> Result<T, ClientError> {
+        let body = self.change("GET", path, "")?;
+        serde_json::from_str(&body).map_err(|error| self.strange(error.to_string()))
+    }
+
     /// Changes something, with the token.
     pub(super) fn change(
         &self,

@@ -119,6 +119,7 @@ impl App {
         ipam: &IpamStatus,
     ) -> Vec<Condition> {
         let mut all = self.dataplane.conditions();
+        crate::pods::sweep::name_conflicting_pods(self, &mut all);
         all.extend(self.encrypting.conditions());
         all.extend(self.policy.iter().flat_map(EngineHandle::conditions));
         all.extend(lock(&self.health.conditions).values().cloned());

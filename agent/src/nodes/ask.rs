@@ -33,6 +33,10 @@ pub(crate) trait Asked: Backend {
     fn kube(&self) -> Option<&Kube>;
     /// Starts the agent again, because something changed that counts then.
     fn start_anew(&self, why: String);
+    /// Returns true if `peer` has answered small and full-size probes through weft's tunnel.
+    fn tunnel_verified(&self, _peer: NodeId) -> bool {
+        false
+    }
 }
 
 impl Asked for App {
@@ -54,6 +58,10 @@ impl Asked for App {
 
     fn start_anew(&self, why: String) {
         self.renew(why);
+    }
+
+    fn tunnel_verified(&self, peer: NodeId) -> bool {
+        self.verify_tunnel(peer)
     }
 }
 

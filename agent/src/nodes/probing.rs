@@ -342,6 +342,17 @@ impl App {
         Some(tokio::time::timeout(DOUBT, answer).await.is_ok_and(|answer| answer.is_ok()))
     }
 
+    /// Returns true if `node` has answered small and full-size probes. Otherwise the node is probed
+    /// at the next tick.
+    pub(crate) fn verify_tunnel(&self, node: NodeId) -> bool {
+        let mut probing = lock(&self.overlay.probing);
+        let verified = probing.prober.verdict(node).is_some_and(|it| it.ok == Some(true));
+        if !verified {
+            probing.prober.hurry(node);
+        }
+        verified
+    }
+
     /// Broken paths: to whom, what dies, for how long.
     fn faults(&self) -> Vec<(NodeId, Fault, Duration)> {
         let probing = lock(&self.overlay.probing);

@@ -74,6 +74,36 @@ pub(crate) async fn recover(app: &Arc<App>, found: &Found) -> anyhow::Result<()>
     Ok(())
 }
 
+/// Frees the leases of pods that weft no longer has a veth for, when a node migrates again after an
+/// undo. The old network may have deleted these pods and reused their addresses and host ports; the
+/// ones that still run are adopted again. A node without blocks has no ADD in progress, so no grace
+/// period is needed.
+pub(crate) fn release_stale_after_undo(app: &App) -> anyhow::Result<()> {
+    if app.consensus.ledger().blocks_of(app.me).next().is_some() {
+        return Ok(());
+    }
+    let attached = weft_dataplane::attached()?;
+    for lease in app.ipam.leases().iter().filter(|lease| !lease.host_ifname.is_empty()) {
+        if !attached.iter().any(|pod| pod.key == lease.key) {
+            app.ipam.release(&lease.key)?;
+        }
+    }
+    Ok(())
+}
+
+/// Replaces container IDs with pod names in `HostPortConflict` conditions. The data plane knows only
+/// the IDs.
+pub(crate) fn name_conflicting_pods(app: &App, conditions: &mut [Condition]) {
+    for conflict in conditions.iter_mut().filter(|it| it.reason == Reason::HostPortConflict) {
+        for lease in app.ipam.leases() {
+            if let Some(pod) = &lease.pod {
+                let key = format!(" {}", lease.key);
+                conflict.message = conflict.message.replace(&key, &format!(" pod {pod}"));
+            }
+        }
+    }
+}
+
 fn adopt(app: &App, pod: &WiredPod) -> Result<(), BackendError> {
     let facts = LeaseFacts {
         pod: pod.alias.pod.clone(),

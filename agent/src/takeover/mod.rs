@@ -15,7 +15,10 @@ mod host_local;
 mod interfaces;
 pub(crate) mod masquerade;
 mod networks;
+mod old_agent;
+mod probes;
 mod report;
+mod restore;
 pub(crate) mod steering;
 mod survey;
 pub(crate) mod undo;
@@ -45,7 +48,7 @@ use networks::Kind;
 use survey::{Network, PAUSE_INSTEAD, Plan};
 use weft_cluster::leases::{BackendError, LeaseFacts, http_key};
 use weft_config::Config;
-use weft_dataplane::takeover::{Layout, Predecessor, end_host_ports, missing_kernel_option};
+use weft_dataplane::takeover::{Layout, Predecessor, missing_kernel_option, suspend_portmap};
 use weft_dataplane::wireguard;
 use weft_host::files;
 
@@ -267,6 +270,7 @@ pub(crate) async fn before_all(app: &Arc<App>) -> Result<()> {
     let here = Arc::clone(app);
     let all = move || {
         record.predecessor().answer_for_pods()?;
+        crate::pods::sweep::release_stale_after_undo(&here)?;
         divert_old_ipam(&here, &record);
         if adopt(&here, &record)? {
             spare(&here, &record);
@@ -325,6 +329,7 @@ pub(crate) fn adopt(app: &App, record: &Record) -> Result<bool> {
     if taken.is_empty() {
         return Ok(false);
     }
+    restore::save_bridge_ports(&app.config, &taken)?;
     divert_old_ipam(app, record);
     weft_dataplane::takeover::adopt(&app.config.node_name, &taken, &record.predecessor())?;
     tracing::info!(pods = taken.len(), "taken over from {}", record.plugin);
@@ -374,7 +379,7 @@ pub(crate) async fn follow(app: Arc<App>, record: Record) {
         undo::run(&app, &record).await;
     }
     claim(&app, &record).await;
-    take_host_ports(&app).await;
+    take_host_ports(&app, &record).await;
     if app.config.takeover == Takeover::Finish {
         undo::finish(&app, &record).await;
     }
@@ -386,7 +391,7 @@ pub(crate) async fn follow(app: Arc<App>, record: Record) {
         match adopted {
             Ok(Ok(true)) => {
                 app.publish();
-                take_host_ports(&app).await;
+                take_host_ports(&app, &record).await;
             }
             Ok(Ok(false)) => {}
             Ok(Err(error)) => tracing::warn!("pods of {} not taken over: {error:#}", record.plugin),
@@ -395,11 +400,14 @@ pub(crate) async fn follow(app: Arc<App>, record: Record) {
     }
 }
 
-/// weft's own rules lead to the same pods by now. Where no pod has a host port, those of others stay: they
-/// may be of containers that are nobody's pods.
-async fn take_host_ports(app: &App) {
-    if app.ipam.leases().iter().any(|lease| !lease.port_mappings.is_empty())
-        && let Ok(Err(error)) = machine::blocking(end_host_ports).await
+/// Suspends the old network's host port rules, once weft's own are in the kernel.
+async fn take_host_ports(app: &App, record: &Record) {
+    while !app.publish() || app.dataplane.settled().await.is_err() {
+        tokio::time::sleep(AGAIN).await;
+    }
+    let containers = app.ipam.leases().into_iter().map(|lease| lease.key.container_id).collect();
+    let network = record.name.clone();
+    if let Ok(Err(error)) = machine::blocking(move || suspend_portmap(&network, &containers)).await
     {
         tracing::warn!(%error, "host ports of the network before may outlive their pods");
     }

@@ -1,5 +1,7 @@
 //! What there is to take over on this node, and what is in the way.
 
+use std::net::IpAddr;
+
 use anyhow::Result;
 use ipnet::IpNet;
 use serde::Serialize;
@@ -20,6 +22,8 @@ pub(super) struct Found {
     pub(super) network: Option<String>,
     /// Pods that it still has.
     pub(super) pods: Vec<Alias>,
+    /// The node's own addresses among those pods.
+    pub(super) gateways: Vec<IpAddr>,
     /// What stands in the way.
     pub(super) obstacles: Vec<String>,
     /// What the takeover keeps, and what the operator still has to do.
@@ -44,9 +48,20 @@ pub(super) fn find(config: &Config) -> Result<Found> {
     } else {
         return Ok(Found::default());
     };
-    let Plan { pods, obstacles, notes, subnets, .. } = plan;
+    let Plan { pods, obstacles, notes, subnets, gateways, .. } = plan;
     let pods = pods.into_iter().map(|pod| pod.alias).collect();
-    Ok(Found { stage, network: Some(plugin), pods, obstacles, notes, subnets })
+    let gateways = gateways.iter().map(IpNet::addr).collect();
+    Ok(Found { stage, network: Some(plugin), pods, gateways, obstacles, notes, subnets })
+}
+
+/// Like [`find`], but also lists the pods that weft has taken over.
+pub(super) fn find_with_adopted(config: &Config) -> Result<Found> {
+    let mut found = find(config)?;
+    if found.stage != Stage::Before {
+        let attached = weft_dataplane::attached()?;
+        found.pods.extend(attached.into_iter().filter(|pod| pod.origin.is_some()));
+    }
+    Ok(found)
 }
 
 /// `namespace/name`, or its container.

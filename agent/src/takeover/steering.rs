@@ -7,29 +7,33 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, join_all};
-use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use weft_proto::api::{Condition, Health, NodeTakeover, OldPod, Reason, Stage};
+use weft_proto::attachment::Alias;
 use weft_proto::frame::{Frame, Message};
 use weft_proto::id::NodeId;
 use weft_proto::settings::Takeover;
 use weft_proto::wire::v1::{Failure, TakeoverAsk, TakeoverReply, TakeoverWish};
 
-use super::report::{Found, find, name_of};
+use super::probes::{self, paths, tunnel_port};
+use super::report::{Found, find_with_adopted, name_of};
 use super::wish::{self, Situation, Step, judge, kept, variable};
-use crate::nodes::ask::{Asked, Heard, NoAnswer, ask, others, read_json};
+use super::{old_agent, record};
+use crate::nodes::ask::{Asked, Heard, NoAnswer, ask, others, read_json, require_key};
+use crate::nodes::founding::founding;
+use weft_cluster::consensus::Founding;
 use weft_cluster::leases::BackendError;
+use weft_dataplane::takeover::interface_mtus;
 use weft_host::machine;
 use weft_host::panics::contained;
 use weft_mesh::MeshHandle;
 use weft_mesh::net::{CallError, PeerNet, Service};
 
-/// For one node's answer: it may have to ask the agent of the other network, and all pods.
-const PATIENCE: Duration = Duration::from_secs(8);
+/// For one node's answer: it may have to ask the agent of the other network, all pods, and
+/// other nodes.
+const PATIENCE: Duration = Duration::from_secs(12);
 /// For a pod's answer. The first packet may get lost, and is sent again after a second.
 const POD: Duration = Duration::from_millis(2500);
-/// Nobody listens there (`discard`), and says so.
-const CLOSED: u16 = 9;
 /// An answer is given again for so long: several may look at the same time.
 const FRESH: Duration = Duration::from_millis(500);
 /// Most pods that are named, so that an answer stays small.
@@ -49,7 +53,7 @@ pub(crate) async fn collect_progress(
             heard.into_iter().map(read).collect()
         }
         None if name.is_none_or(|name| name == here.settings().node_name) => {
-            vec![own_progress(here).await]
+            vec![own_progress(here, false).await]
         }
         None => Vec::new(),
     };
@@ -136,6 +140,19 @@ fn question(wish: Takeover) -> Option<TakeoverAsk> {
 fn read(heard: Heard) -> NodeTakeover {
     let Heard { name, answer } = heard;
     let Some(answer) = answer else { return silent(name, "its agent does not answer") };
+    if let Err(CallError::Refused(failure)) = &answer
+        && failure.code == Failure::BAD_REQUEST
+    {
+        // The node has no cluster key. Waiting does not help against that.
+        let problem = Condition::new(
+            Health::Degraded,
+            Reason::AgentSilent,
+            "its agent refuses the request",
+            failure.message.clone(),
+        );
+        let obstacles = vec![failure.message.clone()];
+        return NodeTakeover { name, obstacles, problem: Some(problem), ..NodeTakeover::default() };
+    }
     match read_json(answer, |told: TakeoverReply| told.json) {
         Ok(told) => NodeTakeover { name, ..told },
         Err(NoAnswer::OlderVersion) => {
@@ -161,32 +178,45 @@ fn silent(name: String, why: &str) -> NodeTakeover {
     NodeTakeover { name, problem: Some(problem), ..NodeTakeover::default() }
 }
 
-/// How far this node is.
-async fn own_progress(here: &dyn Asked) -> NodeTakeover {
+/// Reports how far this node is, and with `probe_paths` whether it exchanges packets with others.
+async fn own_progress(here: &dyn Asked, probe_paths: bool) -> NodeTakeover {
     let config = here.settings().clone();
     let name = config.node_name.clone();
     let found = machine::blocking(move || {
-        let mut found = find(&config)?;
-        if found.stage != Stage::Before {
-            let attached = weft_dataplane::attached()?;
-            found.pods.extend(attached.into_iter().filter(|pod| pod.origin.is_some()));
-        }
-        anyhow::Ok(found)
+        anyhow::Ok((find_with_adopted(&config)?, record(&config), interface_mtus()?))
     });
-    let Found { stage, network, pods, obstacles, notes, subnets } = match found.await {
+    let (found, record, own_addresses) = match found.await {
         Ok(Ok(found)) => found,
         Ok(Err(error)) => return silent(name, &format!("{error:#}")),
         Err(error) => return silent(name, &error.to_string()),
     };
-    let pods = join_all(pods.into_iter().take(MOST_PODS).map(|pod| async move {
-        let answers = answers(pod.addresses.first().copied()).await;
-        OldPod { name: name_of(&pod), answers, addresses: pod.addresses }
-    }));
-    let pods = pods.await;
+    let pods = join_all(found.pods.iter().take(MOST_PODS).map(check_pod));
+    let paths = async {
+        match here.mesh().filter(|_| probe_paths) {
+            Some(mesh) => paths::probe(here, mesh, &found).await,
+            None => Vec::new(),
+        }
+    };
+    let closed_ports = async {
+        match here.mesh().filter(|_| found.stage == Stage::Before && found.obstacles.is_empty()) {
+            Some(mesh) => tunnel_port::check(here.settings(), mesh).await,
+            None => Vec::new(),
+        }
+    };
+    let old_agent = async {
+        let record = record.as_ref().filter(|record| !record.undo)?;
+        old_agent::detect(here.settings(), here.kube(), record).await
+    };
+    let (pods, paths, closed_ports, old_agent) = tokio::join!(pods, paths, closed_ports, old_agent);
+    let Found { stage, network, mut obstacles, notes, subnets, .. } = found;
+    obstacles.extend(closed_ports);
     let (status, config) = (here.status(), here.settings());
     let variable = variable(config);
     let asked = kept(&config.state_dir).filter(|_| variable == Takeover::Wait);
     let founding = status.node.cluster.is_empty() && stage != Stage::Before;
+    // This condition appears once the node has all its blocks and serves the host ports.
+    let complete =
+        stage != Stage::Over || status.conditions.iter().any(|it| it.reason == Reason::OldNetwork);
     NodeTakeover {
         name,
         stage: Some(stage),
@@ -197,19 +227,36 @@ async fn own_progress(here: &dyn Asked) -> NodeTakeover {
         subnets,
         variable,
         wish: asked.unwrap_or(config.takeover),
-        ready: here.readiness().ready,
+        ready: complete && here.readiness().ready,
         founding,
         problem: status.conditions.into_iter().find(|it| keeps_back(it, stage)),
+        paths,
+        old_agent,
+        bootstrap_quorum: bootstrap_quorum(here, &own_addresses.into_keys().collect::<Vec<_>>()),
     }
 }
 
-/// Whether a pod's kernel answers; refusing a connection is an answer.
-async fn answers(address: Option<IpAddr>) -> bool {
-    let Some(address) = address else { return false };
-    match tokio::time::timeout(POD, TcpStream::connect((address, CLOSED))).await {
-        Ok(Err(error)) => error.kind() == std::io::ErrorKind::ConnectionRefused,
-        Ok(Ok(_)) => true,
-        Err(_) => false,
+async fn check_pod(pod: &Alias) -> OldPod {
+    let answers = match pod.addresses.first() {
+        Some(address) => paths::answers(*address, POD).await,
+        None => false,
+    };
+    OldPod { name: name_of(pod), answers, addresses: pod.addresses.clone() }
+}
+
+/// Returns how many nodes must run to bootstrap the cluster from a list of peers. Returns 0 if the
+/// cluster exists, or if one node can bootstrap it, as on Kubernetes.
+fn bootstrap_quorum(here: &dyn Asked, addresses: &[IpAddr]) -> usize {
+    if here.kube().is_some() || here.ledger().cluster().is_some() {
+        return 0;
+    }
+    let config = here.settings();
+    // Which address stands for this node does not change the number of seats.
+    let own = config.node_ip.or(addresses.last().copied());
+    let (init, name) = (&config.ipalloc_init, &config.node_name);
+    match founding(init, &config.peers, own, addresses, name, config.mesh_port) {
+        Founding::Seats { members, .. } => members.len() / 2 + 1,
+        _ => 0,
     }
 }
 
@@ -223,7 +270,7 @@ fn keeps_back(condition: &Condition, stage: Stage) -> bool {
 
 /// Follows a wish, or says why not.
 async fn follow(here: &dyn Asked, wish: Takeover) -> Result<NodeTakeover, String> {
-    let told = own_progress(here).await;
+    let told = own_progress(here, false).await;
     let config = here.settings();
     let Some(stage) = told.stage else {
         return Err(told.problem.map(|it| it.message).unwrap_or_default());
@@ -240,6 +287,11 @@ async fn follow(here: &dyn Asked, wish: Takeover) -> Result<NodeTakeover, String
     if step == Step::Nothing {
         return Ok(told);
     }
+    // Once the wish is stored, the node can no longer be undone.
+    if let Some(agent) = told.old_agent.as_ref().filter(|it| wish == Takeover::Finish && it.running)
+    {
+        return Err(agent.message.clone());
+    }
     let dir = config.state_dir.clone();
     let written = machine::blocking(move || wish::keep(&dir, wish)).await;
     written
@@ -255,7 +307,8 @@ async fn follow(here: &dyn Asked, wish: Takeover) -> Result<NodeTakeover, String
 
 /// Answers [`TakeoverAsk`] from now on.
 pub(crate) fn serve(mesh: &MeshHandle, here: Weak<dyn Asked>) {
-    let desk = Arc::new(Desk { here, last: Mutex::new(None) });
+    probes::serve(mesh, Weak::clone(&here));
+    let desk = Arc::new(Desk { me: mesh.me(), here, last: Mutex::new(None) });
     let service: Arc<dyn Service> = Arc::new(Door(desk));
     mesh.register(&[TakeoverAsk::KIND], &service);
 }
@@ -265,6 +318,7 @@ pub(crate) fn serve(mesh: &MeshHandle, here: Weak<dyn Asked>) {
 struct Door(Arc<Desk>);
 
 struct Desk {
+    me: NodeId,
     /// Weak: the mesh, which keeps this, is a part of it.
     here: Weak<dyn Asked>,
     /// Held while a question is served: two wishes at a time would not know of each other.
@@ -272,10 +326,14 @@ struct Desk {
 }
 
 impl Desk {
-    async fn answer(&self, ask: TakeoverAsk) -> Result<Frame, Failure> {
+    async fn answer(&self, from: NodeId, ask: TakeoverAsk) -> Result<Frame, Failure> {
         let failed = |code: u16| move |message: String| Failure { code, message };
         let here = self.here.upgrade().ok_or_else(|| "the agent is ending".to_owned());
         let here = here.map_err(failed(Failure::INTERNAL))?;
+        if from != self.me {
+            let starting = || failed(Failure::BUSY)("the agent is starting".to_owned());
+            require_key(here.mesh().ok_or_else(starting)?)?;
+        }
         let busy = |_| failed(Failure::BUSY)("it is still answering others".to_owned());
         let mut last = tokio::time::timeout(PATIENCE, self.last.lock()).await.map_err(busy)?;
         let wish = match ask.wish {
@@ -290,22 +348,24 @@ impl Desk {
             Some(TakeoverWish::Finish) => Some(Takeover::Finish),
         };
         let told = match wish {
-            None => own_progress(&*here).await,
+            None => own_progress(&*here, true).await,
             Some(wish) => follow(&*here, wish).await.map_err(failed(Failure::BAD_REQUEST))?,
         };
         let json = serde_json::to_vec(&told).map_err(|error| error.to_string());
         let frame = Frame::new(&TakeoverReply { json: json.map_err(failed(Failure::INTERNAL))? })?;
-        *last = Some((Instant::now(), frame.clone()));
+        // The answer to a wish has no path probes, so it is not reused.
+        *last = wish.is_none().then(|| (Instant::now(), frame.clone()));
         Ok(frame)
     }
 }
 
 impl Service for Door {
-    fn handle(&self, _: NodeId, frame: Frame) -> BoxFuture<'_, Result<Option<Frame>, Failure>> {
+    fn handle(&self, from: NodeId, frame: Frame) -> BoxFuture<'_, Result<Option<Frame>, Failure>> {
         let desk = Arc::clone(&self.0);
         Box::pin(async move {
             let ask = frame.decode()?;
-            let served = machine::spawn(contained(async move { desk.answer(ask).await })).await;
+            let served =
+                machine::spawn(contained(async move { desk.answer(from, ask).await })).await;
             let failed = |error: tokio::task::JoinError| Failure {
                 code: Failure::INTERNAL,
                 message: error.to_string(),
@@ -342,12 +402,6 @@ mod tests {
             assert_eq!(bad.stage, None);
             assert_eq!(bad.problem.map(|it| it.reason), Some(reason));
         }
-    }
-
-    #[tokio::test]
-    async fn a_pod_that_refuses_a_connection_answers() {
-        assert!(answers(Some([127, 0, 0, 1].into())).await);
-        assert!(!answers(None).await);
     }
 
     #[test]

@@ -12,10 +12,11 @@ use weft_proto::ledger::{Op, Outcome};
 
 use super::conditions::{unfinished, untold};
 use super::networks::Kind;
-use super::{AGAIN, Blocked, PATIENCE, RECORD, Record, cni_files, host_local};
+use super::{AGAIN, Blocked, PATIENCE, RECORD, Record, cni_files, host_local, old_agent, restore};
 use crate::daemon::App;
+use crate::nodes::ask::Asked;
 use weft_config::Config;
-use weft_dataplane::takeover::{give_back, leave};
+use weft_dataplane::takeover::{give_back, leave, remove_canary};
 use weft_proto::attachment::Alias;
 
 /// Other nodes hear that this one has no part of the pod network any more, and go by the tunnels of
@@ -73,9 +74,14 @@ pub(super) fn give_back_all(config: &Config, record: &Record) -> Result<()> {
     let mut pods = weft_dataplane::attached()?;
     pods.retain(|alias| alias.origin.is_some());
     if !pods.is_empty() {
-        give_back(&config.node_name, &pods, &record.predecessor())?;
+        let ports = restore::saved_bridge_ports(config);
+        give_back(&config.node_name, &pods, &record.predecessor(), &ports)?;
     }
-    leave()?;
+    leave(&restore::return_host_ports(&running_pods(config, record, |_| true)?)?)?;
+    if let Err(error) = remove_canary() {
+        tracing::warn!(%error, "a rule of flannel keeps a changed comment");
+    }
+    restore::remove_saved_bridge_ports(config);
     if record.untold {
         hand_back_addresses(config, record, |_| true)
             .map_err(|error| Blocked(untold(record, &error)))?;
@@ -91,11 +97,20 @@ fn hand_back_addresses(
     record: &Record,
     live: impl Fn(&Alias) -> bool,
 ) -> Result<()> {
+    record.kind().hand_back(config, record, &running_pods(config, record, live)?)
+}
+
+/// Lists the old network's pods, and those of weft's that are `live`.
+fn running_pods(
+    config: &Config,
+    record: &Record,
+    live: impl Fn(&Alias) -> bool,
+) -> Result<Vec<Alias>> {
     let plan = record.survey(config)?;
     let mut pods = weft_dataplane::attached()?;
     pods.retain(live);
     pods.extend(plan.pods.into_iter().map(|pod| pod.alias));
-    record.kind().hand_back(config, record, &pods)
+    Ok(pods)
 }
 
 /// Removes what is left of the network before, and starts the agent anew, as one of many that never had
@@ -105,8 +120,14 @@ pub(super) async fn finish(app: &App, record: &Record) {
     tokio::time::sleep(HEARD).await;
     loop {
         let (config, before) = (app.config.clone(), record.clone());
-        let removed = machine::blocking(move || remove(&config, &before)).await;
-        match removed.map_err(anyhow::Error::from).flatten() {
+        let removed = match old_agent::detect(&app.config, app.kube(), record).await {
+            Some(agent) => Err(anyhow::Error::msg(agent.message)),
+            None => {
+                let removed = machine::blocking(move || remove(&config, &before)).await;
+                removed.map_err(anyhow::Error::from).flatten()
+            }
+        };
+        match removed {
             Ok(()) => {
                 app.renew(format!("{} is removed from this node", record.plugin));
                 return std::future::pending().await;
@@ -121,9 +142,6 @@ fn remove(config: &Config, record: &Record) -> Result<()> {
     let before = record.predecessor();
     if let Some(device) = before.find()?.devices.first() {
         bail!("{} still has pods, as that behind {device}", record.plugin);
-    }
-    if record.kind().answers(config) {
-        bail!("{} still runs on this node: delete its DaemonSet", record.plugin);
     }
     before.remove()?;
     before.remove_direct_routes(&config.ranges)?;
@@ -141,6 +159,7 @@ fn remove(config: &Config, record: &Record) -> Result<()> {
     }
     cni_files::remove_old(config, record)?;
     host_local::remove(config, record);
+    restore::remove_saved_bridge_ports(config);
     fs::remove_file(config.state_dir.join(RECORD))?;
     Ok(())
 }

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use weft_proto::api::{Condition, Health};
 use weft_proto::settings::Takeover;
 
-use super::{Blocked, begin, wish};
+use super::{Blocked, begin, restore, wish};
 use crate::api::Token;
 use crate::daemon::listeners::Listeners;
 use crate::daemon::restart;
@@ -94,7 +94,13 @@ async fn watch_old_network(here: &StartingBackend) {
     loop {
         tokio::time::sleep(LOOK).await;
         let config = here.settings().clone();
-        match machine::blocking(move || why(&config)).await {
+        let check = move || {
+            if let Err(error) = restore::prune_host_ports(&config) {
+                tracing::warn!("cannot remove the host ports of deleted pods: {error:#}");
+            }
+            why(&config)
+        };
+        match machine::blocking(check).await {
             Ok(Some(reason)) => {
                 if let Some(first) = lock(&here.waits).first_mut() {
                     *first = reason;

@@ -1,7 +1,7 @@
 //! The calls that need no running data plane: overlaps before a start, who is
 //! attached, and removing everything of ours.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -16,6 +16,7 @@ use super::model::{Kind, Link, Observed, Op};
 use super::netlink::Kernel;
 use super::takeover::{self, Predecessor};
 use super::{facts, observe, reaper, tunnels};
+use crate::firewall::ruleset::host_ports_only;
 use crate::firewall::transaction;
 use crate::foreign::{forward_chains, policy_routing};
 use weft_netlink::socket::{Refused, Requests};
@@ -58,18 +59,19 @@ pub fn cleanup() -> Result<(), Vec<DataplaneError>> {
     if let Ok(mut nft) = Requests::open(NETLINK_NETFILTER) {
         takeover::remove(&mut nft);
     }
-    clean(false)
+    clean(false, &BTreeSet::new())
 }
 
 /// The same, but pods of ours go on reaching their node, and whoever is led to it.
-pub(crate) fn cleanup_but_pods() -> Result<(), Vec<DataplaneError>> {
-    clean(true)
+/// The pods at the addresses `host_ports` also keep their host ports.
+pub(crate) fn cleanup_but_pods(host_ports: &BTreeSet<IpAddr>) -> Result<(), Vec<DataplaneError>> {
+    clean(true, host_ports)
 }
 
 /// With `but_pods`, those keep their devices, routes and neighbours.
-fn clean(but_pods: bool) -> Result<(), Vec<DataplaneError>> {
+fn clean(but_pods: bool, host_ports: &BTreeSet<IpAddr>) -> Result<(), Vec<DataplaneError>> {
     let mut errors = Vec::new();
-    if let Err(e) = remove_rules() {
+    if let Err(e) = remove_rules(host_ports) {
         errors.push(e);
     }
     match aside(|| remove_objects(but_pods)).flatten() {
@@ -96,11 +98,15 @@ fn on_a_thread(work: Box<dyn FnOnce() + Send + '_>) {
     let _ = std::thread::scope(|scope| scope.spawn(work).join());
 }
 
-fn remove_rules() -> Result<(), DataplaneError> {
+fn remove_rules(host_ports: &BTreeSet<IpAddr>) -> Result<(), DataplaneError> {
     let rules =
         |e: Refused| DataplaneError::Nftables { what: "remove table weft".to_owned(), why: e };
     let mut nft = Requests::open(NETLINK_NETFILTER).map_err(|e| rules(e.into()))?;
-    transaction::remove(&mut nft).map_err(rules)?;
+    if host_ports.is_empty() {
+        transaction::remove(&mut nft).map_err(rules)?;
+    } else {
+        host_ports_only::reduce(&mut nft, host_ports).map_err(rules)?;
+    }
     transaction::remove_for_bridge(&mut nft);
     let accepts = |e: Refused| DataplaneError::Nftables {
         what: "remove the accepts from iptables' FORWARD chain".to_owned(),

@@ -46,6 +46,9 @@ pub struct NodeFacts {
     pub lightweight: bool,
     /// The fast path is on.
     pub fast_path: bool,
+    /// The bridge gets its IPv6 address as a /128. With the range's length, the kernel would claim
+    /// the range's first address as subnet-router anycast, and flannel gives that one to a node.
+    pub avoids_anycast: bool,
 }
 
 /// A pod's wiring on the host side.
@@ -115,7 +118,7 @@ pub fn desired(intent: &Intent, facts: &NodeFacts) -> Desired {
     let bridge = spec(Kind::Bridge, bridge_mac(&facts.name), facts.mtu);
     let mut out = Desired {
         links: tunnels.iter().map(|name| ((*name).to_owned(), vxlan.clone())).collect_tree(),
-        addrs: own_addresses(intent, &tunnels),
+        addrs: own_addresses(intent, facts, &tunnels),
         ranges: intent.ranges.clone(),
         sysctls: sysctls(intent, facts, &tunnels),
         ..Desired::default()
@@ -172,11 +175,16 @@ pub(crate) fn has_v6(intent: &Intent) -> bool {
 /// underlay's, and the answer would come outside the tunnel. IPv6 then looks at
 /// all devices, and avoids those that are to prefer temporary addresses: on
 /// Ubuntu new ones are, the bridge among them.
-fn own_addresses(intent: &Intent, tunnels: &[&str]) -> BTreeSet<(String, IpNet)> {
+fn own_addresses(
+    intent: &Intent,
+    facts: &NodeFacts,
+    tunnels: &[&str],
+) -> BTreeSet<(String, IpNet)> {
     let mut out = BTreeSet::new();
     for own in &intent.own {
         let Some(range) = intent.ranges.iter().find(|range| range.contains(own)) else { continue };
-        out.extend(IpNet::new(*own, range.prefix_len()).ok().map(|net| (BRIDGE.to_owned(), net)));
+        let length = if own.is_ipv6() && facts.avoids_anycast { 128 } else { range.prefix_len() };
+        out.extend(IpNet::new(*own, length).ok().map(|net| (BRIDGE.to_owned(), net)));
         out.extend(tunnels.iter().map(|tunnel| ((*tunnel).to_owned(), host_net(*own))));
     }
     out

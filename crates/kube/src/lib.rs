@@ -21,6 +21,7 @@ pub mod event_queue;
 pub mod events;
 mod fallback;
 pub mod founding;
+pub mod host_pods;
 mod internal_ips;
 mod key;
 mod kubeconfig;

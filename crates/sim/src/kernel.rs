@@ -152,6 +152,7 @@ fn facts(agent: &Agent) -> NodeFacts {
         accepts_ra: Vec::new(),
         lightweight: true,
         fast_path: false,
+        avoids_anycast: false,
     }
 }
 

@@ -33,6 +33,41 @@ pub struct OldPod {
     pub answers: bool,
 }
 
+/// How a path between two nodes was probed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PathKind {
+    /// Small and full-size packets through weft's tunnel. Both nodes have migrated.
+    Tunnel,
+    /// A TCP connection from this node to an address on the peer.
+    Outbound,
+    /// A TCP connection from the peer to an address on this node.
+    Inbound,
+}
+
+/// The result of one probe through the pod network between a node and a peer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PathProbe {
+    /// The name of the other node.
+    pub peer: String,
+    /// How the path was probed.
+    pub kind: PathKind,
+    /// The pod or gateway address that a TCP probe went to.
+    #[serde(default)]
+    pub address: Option<IpAddr>,
+    /// The probe arrived, and so did its answer.
+    pub answers: bool,
+}
+
+/// Evidence that the old network's agent has not stopped on a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OldAgent {
+    /// True if the agent runs. False while it is shutting down or the check is incomplete.
+    pub running: bool,
+    /// What was found, and what to do about it.
+    pub message: String,
+}
+
 /// One node on its way.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeTakeover {
@@ -71,6 +106,15 @@ pub struct NodeTakeover {
     /// What keeps it from going on.
     #[serde(default)]
     pub problem: Option<Condition>,
+    /// Probes between this node and a sample of the others.
+    #[serde(default)]
+    pub paths: Vec<PathProbe>,
+    /// Set on a migrated node until the old network's agent is known to have stopped.
+    #[serde(default)]
+    pub old_agent: Option<OldAgent>,
+    /// How many nodes must migrate to bootstrap the cluster; 0 if this node needs no others.
+    #[serde(default)]
+    pub bootstrap_quorum: usize,
 }
 
 /// Body of `POST /v1/takeover`.

@@ -72,6 +72,7 @@ messages! {
     91 / 1 v1::Summary, limit 64 << 10;
     92 / 1 v1::TakeoverAsk, limit 16;
     93 / 1 v1::TakeoverReply, limit 256 << 10;
+    94 / 1 v1::TakeoverProbe, limit 4096;
     200 / 1 v1::ViewAsk, limit 4096;
     201 / 1 v1::ViewReply, limit 4 << 20;
     // No longer than a version that does not know the kind reads, or it would end the connection.

@@ -549,6 +549,14 @@ pub struct TakeoverReply {
     pub json: Vec<u8>,
 }
 
+/// Asks a node to take part in a takeover's packet probes. The answer is of the same kind.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TakeoverProbe {
+    /// The request or the answer as JSON. An unreadable request gets [`Failure::UNKNOWN_KIND`].
+    #[serde(with = "whole")]
+    pub json: Vec<u8>,
+}
+
 /// A step of `agent test`, `trace`, `capture` or `report --all`. Who asks is a member of the mesh,
 /// where only root can have it asked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,7 +12,7 @@ use weft_tests::{Cluster, Node, PATIENCE, wait_until};
 use crate::takeover::{everywhere, pods_left, stop};
 
 /// Runs `agent takeover` on a node; its exit code, and all that it said.
-fn takeover(node: &Node, arguments: &[&str]) -> Result<(Option<i32>, String)> {
+pub(crate) fn takeover(node: &Node, arguments: &[&str]) -> Result<(Option<i32>, String)> {
     let mut command = node.spec().command();
     command.arg("takeover").args(arguments);
     let Output { status, stdout, stderr } = node.netns().run(|| command.output())??;
@@ -21,7 +21,7 @@ fn takeover(node: &Node, arguments: &[&str]) -> Result<(Option<i32>, String)> {
     Ok((status.code(), said))
 }
 
-fn succeeds(node: &Node, arguments: &[&str]) -> Result<String> {
+pub(crate) fn succeeds(node: &Node, arguments: &[&str]) -> Result<String> {
     let (code, said) = takeover(node, arguments)?;
     ensure!(code == Some(0), "agent takeover {arguments:?}: {code:?}\n{said}\n{}", node.log_tail());
     Ok(said)
@@ -33,7 +33,7 @@ fn stages(node: &Node) -> Result<Vec<Option<Stage>>> {
     Ok(nodes.iter().map(|node| node.stage).collect())
 }
 
-fn wait_stages(node: &Node, wanted: &[Option<Stage>]) -> Result<()> {
+pub(crate) fn wait_stages(node: &Node, wanted: &[Option<Stage>]) -> Result<()> {
     wait_until(&format!("the nodes to be {wanted:?}"), PATIENCE, || {
         let now = stages(node)?;
         ensure!(now == wanted, "they are {now:?}");
@@ -101,8 +101,19 @@ fn there_and_back(network: OldNetwork, kubernetes: bool) -> Result<()> {
     other.join().map_err(|_| anyhow!("it panicked"))??;
     let (code, said) = takeover(cluster.node(1), &["--finish"])?;
     ensure!(code == Some(64) && said.contains("--all"), "{said}");
-    // As the command says: it would wait for them.
-    old.agents.clear();
+    if !old.agents.is_empty() {
+        // Only the last node still has its agent, and the first ones must stay as they are.
+        old.agents.drain(..2);
+        let (code, said) = takeover(cluster.node(1), &["--finish", "--all"])?;
+        ensure!(code == Some(1) && said.contains("n3: weave-net still runs"), "{said}");
+        cluster.node(1).exec(&["ip", "link", "show", "weave"])?;
+        old.agents.clear();
+        wait_until("no agent of Weave Net to be reported", PATIENCE, || {
+            let nodes: Vec<NodeTakeover> =
+                cluster.node(1).request("GET", "/v1/takeover", b"")?.json()?;
+            Ok(nodes.iter().all(|node| node.old_agent.is_none()))
+        })?;
+    }
     succeeds(cluster.node(1), &["--finish", "--all"])?;
     for node in cluster.nodes() {
         let links = node.exec(&["ip", "-br", "link"])?;

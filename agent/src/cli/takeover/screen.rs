@@ -60,7 +60,11 @@ fn state(node: &NodeTakeover) -> String {
             format!("in the way: {}", clean(&node.obstacles.join("; ")))
         }
         (Some(Stage::Before), _) => format!("can change over with its running pods{silent}"),
-        (Some(Stage::Over), None) => format!("has changed over{silent}"),
+        (Some(Stage::Over), None) => {
+            let old_agent = node.old_agent.as_ref().filter(|agent| agent.running);
+            let old_agent = old_agent.map(|agent| format!("; {}", clean(&agent.message)));
+            format!("has changed over{silent}{}", old_agent.unwrap_or_default())
+        }
         (Some(Stage::Over), Some(problem)) => format!("has changed over, but {problem}"),
     }
 }

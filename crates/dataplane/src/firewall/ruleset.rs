@@ -1,11 +1,14 @@
 //! The rule set as a value, from configuration and intent: a pure function.
 
+pub(crate) mod host_ports_only;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use weft_proto::Family;
 use weft_proto::api::{Condition, PortMapping, Reason};
+use weft_proto::attachment::AttachmentKey;
 use weft_proto::names::{BRIDGE, POD_GROUP, VXLAN, WIREGUARD};
 
 use crate::DataplaneConfig;
@@ -421,11 +424,10 @@ pub(crate) fn elements(intent: &Intent) -> (Elements, Vec<Condition>) {
     for (key, pod) in &intent.pods {
         for (element, value) in pod_elements(pod) {
             match out.get(&element) {
-                Some(other) if *other != value => conditions.push(condition(
-                    Reason::HostPortConflict,
-                    format!("a host port of {key} is taken by another pod of this node"),
-                    "give one of the two pods another hostPort",
-                )),
+                Some(other) if *other != value => {
+                    conditions
+                        .extend(host_port(&element, other).map(|it| conflict(intent, key, it)));
+                }
                 _ => {
                     out.insert(element, value);
                 }
@@ -433,6 +435,17 @@ pub(crate) fn elements(intent: &Intent) -> (Elements, Vec<Condition>) {
         }
     }
     (out, conditions)
+}
+
+/// Describes a host port that `loser` wants and another attachment holds.
+fn conflict(intent: &Intent, loser: &AttachmentKey, held: HostPort) -> Condition {
+    let holder = intent.pods.iter().find(|(_, pod)| pod.addresses.contains(&held.pod));
+    let holder = holder.map_or_else(|| held.pod.to_string(), |(key, _)| key.to_string());
+    condition(
+        Reason::HostPortConflict,
+        format!("host port {} of {loser} is taken by {holder}", held.port),
+        "delete one of the two pods, or give it another hostPort",
+    )
 }
 
 /// The elements of one pod, those of its host ports last.

@@ -13,15 +13,19 @@
 //! Pods that are routed already, as those of Canal, need the first step alone.
 
 mod before;
+mod bridge_ports;
 mod direct;
+mod flannel_canary;
 mod frames;
 mod hidden;
 mod inside;
 mod interfaces;
+mod portmap;
 mod rules;
 mod snat;
+mod stored_rule;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -37,6 +41,7 @@ use super::apply::{Indexes, apply, forwarding};
 use super::cleanup::{aside, cleanup_but_pods, failed, open};
 use super::desired::host_net;
 use super::facts::disable_ipv6;
+use super::firewall::ruleset::host_ports_only;
 use super::model::{Link, Mac, Op, PodRoute};
 use super::netlink::Kernel;
 use super::observe::{all_links, observe};
@@ -45,11 +50,14 @@ use weft_netlink::devconf::{self, link_header};
 use weft_netlink::socket::{Refused, Requests};
 
 pub use before::{Layout, Predecessor, Wiring, device_names, has_ipsec_for};
+pub use bridge_ports::{BridgePorts, PortSettings, read_bridge_ports};
+pub use flannel_canary::{Canary, plant_canary, remove_canary};
 pub use frames::missing_kernel_option;
 use frames::{Devices, answer};
 pub(crate) use frames::{keep, remove};
 pub use inside::macs_behind;
 pub use interfaces::Interfaces;
+pub use portmap::Containers;
 pub use snat::EgressNat;
 
 /// The kernel looks at changes of carriers once a second.
@@ -66,10 +74,10 @@ pub fn adopt(node_name: &str, pods: &[Alias], before: &Predecessor) -> Result<()
     aside(|| Mover::open()?.adopt(node_name, pods, before))?
 }
 
-/// Leaves the host ports of pods that were taken over to weft's own rules.
-pub fn end_host_ports() -> Result<(), DataplaneError> {
-    rules::end_host_ports(&mut netfilter()?);
-    Ok(())
+/// Leaves the host ports of `containers`, and of the CNI network `network`, to weft's own rules.
+pub fn suspend_portmap(network: &str, containers: &Containers) -> Result<(), DataplaneError> {
+    portmap::suspend(&mut netfilter()?, network, containers)
+        .map_err(|e| failed("suspend portmap's rules", &e))
 }
 
 /// Removes the chains of kube-router's NetworkPolicy controller, which k3s leaves behind.
@@ -78,28 +86,61 @@ pub fn remove_kube_router_chains() -> Result<(), DataplaneError> {
         .map_err(|e| failed("remove kube-router's chains", &e))
 }
 
-/// Wires pods as they were before.
+/// Returns the host ports of the `running` containers to the `portmap` plugin, and deletes its
+/// suspended rules for other containers. Returns the containers that the plugin has rules for.
+pub fn resume_portmap(running: &Containers) -> Result<Containers, DataplaneError> {
+    portmap::resume(&mut netfilter()?, running).map_err(|e| failed("resume portmap's rules", &e))
+}
+
+/// Returns the addresses of the pods whose host ports [`leave`] kept.
+pub fn kept_host_ports() -> Result<BTreeSet<IpAddr>, DataplaneError> {
+    host_ports_only::targets(&mut netfilter()?).map_err(|e| failed("read host ports", &e))
+}
+
+/// Removes the host ports that [`leave`] kept, except those of the pods at `addresses`.
+pub fn retain_host_ports(addresses: &BTreeSet<IpAddr>) -> Result<(), DataplaneError> {
+    host_ports_only::reduce(&mut netfilter()?, addresses)
+        .map_err(|e| failed("remove host ports", &e))
+}
+
+/// Returns the host's addresses, each with the MTU of its interface.
+pub fn interface_mtus() -> Result<BTreeMap<IpAddr, u32>, DataplaneError> {
+    aside(|| {
+        let mut kernel = open()?;
+        let links = links(&mut kernel)?;
+        let host = super::observe::host(&mut kernel).map_err(|e| failed("read addresses", &e))?;
+        let addresses = host.addrs.iter();
+        Ok(addresses.filter_map(|(dev, net, _)| Some((net.addr(), links.get(dev)?.mtu))).collect())
+    })?
+}
+
+/// Wires pods as they were before, with the bridge port settings in `ports`.
 pub fn give_back(
     node_name: &str,
     pods: &[Alias],
     before: &Predecessor,
+    ports: &BridgePorts,
 ) -> Result<(), DataplaneError> {
     aside(|| {
         let mut mover = Mover::open()?;
         let there = |pod: &&Alias| mover.indexes.contains_key(&name(pod));
         let pods: Vec<&Alias> = pods.iter().filter(there).collect();
         match before.bridge() {
-            Some(bridge) => mover.back_to_bridge(bridge_mac(node_name), &pods, bridge, before),
+            Some(bridge) => {
+                mover.back_to_bridge(bridge_mac(node_name), &pods, bridge, before, ports)
+            }
             None => mover.back_to_routes(&pods),
         }
     })?
 }
 
 /// Removes all of weft's from a node whose pods are wired as before again. Pods that weft has made
-/// keep what they need to be reached by that network.
-pub fn leave() -> Result<(), DataplaneError> {
+/// keep what they need to be reached by that network, and the pods at the addresses `host_ports`
+/// keep their host ports.
+pub fn leave(host_ports: &BTreeSet<IpAddr>) -> Result<(), DataplaneError> {
     aside(|| Mover::open()?.detach_routes())??;
-    cleanup_but_pods().map_err(|all| all.into_iter().next().unwrap_or(DataplaneError::Stopped))
+    cleanup_but_pods(host_ports)
+        .map_err(|all| all.into_iter().next().unwrap_or(DataplaneError::Stopped))
 }
 
 /// Before routes to other nodes' pods change: connections to these go on.
@@ -206,14 +247,17 @@ impl Mover {
         pods: &[&Alias],
         bridge: &str,
         before: &Predecessor,
+        saved: &BridgePorts,
     ) -> Result<(), DataplaneError> {
         let master = self.index(bridge);
-        let ports = pods.iter().map(|pod| {
-            self.set_link_up(&name(pod), "put on its bridge", move |w| {
+        let ports = pods.iter().flat_map(|pod| {
+            let dev = name(pod);
+            let attach = self.set_link_up(&dev, "put on its bridge", move |w| {
                 w.attr_u32(IFLA_MASTER, master);
                 w.attr_u32(IFLA_GROUP, 0);
                 devconf::write_answers(w, false);
-            })
+            });
+            [attach, bridge_ports::restore(&dev, self.index(&dev), saved.get(&dev))]
         });
         self.send(&ports.collect::<Vec<_>>())?;
         // With its first port a bridge gets a carrier, and sends nothing until the kernel has noticed

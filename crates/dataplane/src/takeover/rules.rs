@@ -14,10 +14,7 @@ use weft_proto::Family;
 const IPV4: u8 = Family::V4.number();
 const IPV6: u8 = Family::V6.number();
 
-/// Where the plugin `portmap` leads host ports to pods, ahead of weft's rules. The second is for hosts
-/// without iptables.
-const HOST_PORTS: [(&str, &str); 2] = [("nat", "CNI-HOSTPORT-DNAT"), ("cni_hostport", "hostports")];
-/// How the names of its chains for single pods begin.
+/// How the names of the `portmap` plugin's chains for single pods begin.
 const OF_A_POD: &str = "CNI-DN-";
 
 /// What tells the rules of a network's agent from others.
@@ -41,19 +38,6 @@ const IPTABLES: [&str; 4] = ["filter", "nat", "mangle", "raw"];
 const TABLES: [(u8, &str); 4] =
     [(IPV4, "flannel-ipv4"), (IPV6, "flannel-ipv6"), (IPV4, "calico"), (IPV6, "calico")];
 
-/// Ends the host ports that another network's plugin has made: weft has them for the same pods by now,
-/// and nobody would remove them with their pod. It may have none, or keep them in iptables-legacy.
-pub(super) fn end_host_ports(socket: &mut Requests) {
-    for family in [IPV4, IPV6] {
-        for (table, chain) in HOST_PORTS {
-            let mut batch = Batch::new(socket, table);
-            // Without a number, it is all rules of the chain.
-            batch.add_to(DELRULE, 0, family, |w| w.attr_str(2, chain));
-            let _ = batch.commit();
-        }
-    }
-}
-
 /// Hands over the attributes of each rule of a table, which need not be there.
 fn each_rule(
     socket: &mut Requests,
@@ -72,7 +56,8 @@ fn each_rule(
 /// Removes the chains of host ports that have ended. Those of other plugins' pods are still in use, and
 /// the kernel keeps them.
 pub(super) fn remove_ended_host_ports(socket: &mut Requests) -> Result<(), Refused> {
-    let (table, _) = HOST_PORTS[0];
+    super::portmap::resume(socket, &BTreeSet::new())?;
+    let table = "nat";
     let mut chains = BTreeSet::new();
     for family in [IPV4, IPV6] {
         each_rule(socket, (family, table), |rule| {

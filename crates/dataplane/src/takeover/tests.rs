@@ -23,6 +23,10 @@ fn weave() -> Predecessor {
     Predecessor { wiring, tunnels: "vethwe-".into(), subnets: Vec::new() }
 }
 
+fn undo(node_name: &str, pods: &[Alias], before: &Predecessor) -> Result<(), DataplaneError> {
+    give_back(node_name, pods, before, &BridgePorts::new())
+}
+
 /// A pod behind a port of `cni0`, and what weft is to know of it.
 fn pod(node: &Ns, name: &str, address: &str) -> (Ns, Alias) {
     let pod = Ns::new(name);
@@ -75,24 +79,116 @@ fn a_node_without_pods_knows_its_part_by_its_tunnel() {
     assert_eq!(of(flannel()), "10.244.3.1/24 fd00:3::1/64");
 }
 
+/// Adds a host port as `portmap` does with its iptables backend.
+fn iptables_host_port(node: &Ns, network: &str, id: &str, port: u16) {
+    node.sh(&format!(
+        "iptables-nft -t nat -N CNI-DN-{id}
+         iptables-nft -t nat -A CNI-DN-{id} -p tcp --dport {port} -j DNAT --to 10.244.1.10:80
+         iptables-nft -t nat -A CNI-HOSTPORT-DNAT -p tcp -m comment \
+             --comment 'dnat name: \"{network}\" id: \"{id}\"' \
+             -m multiport --destination-ports {port} -j CNI-DN-{id}"
+    ));
+}
+
+fn containers(ids: &[&str]) -> Containers {
+    ids.iter().map(ToString::to_string).collect()
+}
+
 #[test]
-fn host_ports_of_the_old_plugin_end() {
+fn portmap_iptables_rules_are_suspended_resumed_and_removed() {
     let node = Ns::new("ports");
-    node.run(end_host_ports).unwrap();
-    node.sh("iptables-nft -t nat -N CNI-HOSTPORT-DNAT && iptables-nft -t nat -N CNI-DN-1
-         iptables-nft -t nat -A PREROUTING -m addrtype --dst-type LOCAL -j CNI-HOSTPORT-DNAT
-         iptables-nft -t nat -A CNI-DN-1 -p tcp --dport 80 -j DNAT --to 10.244.1.10:80
-         iptables-nft -t nat -A CNI-HOSTPORT-DNAT -p tcp --dport 80 -j CNI-DN-1");
-    node.run(end_host_ports).unwrap();
-    let left = node.sh("iptables-nft -t nat -S");
-    assert!(!left.contains("-j CNI-DN-1") && left.contains("-A PREROUTING"), "{left}");
-    // A pod of another network has come since.
-    node.sh("iptables-nft -t nat -N CNI-DN-2
-         iptables-nft -t nat -A CNI-DN-2 -p tcp --dport 81 -j DNAT --to 10.9.1.10:81
-         iptables-nft -t nat -A CNI-HOSTPORT-DNAT -p tcp --dport 81 -j CNI-DN-2");
+    let suspend = || node.run(|| suspend_portmap("cbr0", &containers(&["live"]))).unwrap();
+    let rules = || node.sh("iptables-nft -t nat -S");
+    suspend();
+    node.sh("iptables-nft -t nat -N CNI-HOSTPORT-DNAT");
+    iptables_host_port(&node, "cbr0", "live", 80);
+    iptables_host_port(&node, "podman", "foreign", 81);
+    let original = rules();
+    iptables_host_port(&node, "cbr0", "deleted", 82);
+    suspend();
+    suspend();
+    for (id, suspended) in [("live", true), ("deleted", true), ("foreign", false)] {
+        let first = node.sh(&format!("iptables-nft -t nat -S CNI-DN-{id} 1"));
+        assert_eq!(first.contains("-j RETURN"), suspended, "{first}");
+    }
+    let served = node.run(|| resume_portmap(&containers(&["live", "portless"]))).unwrap();
+    assert_eq!((served, rules()), (containers(&["live"]), original));
+    suspend();
     node.run(|| flannel().remove()).unwrap();
-    let left = node.sh("iptables-nft -t nat -S");
-    assert!(!left.contains("CNI-DN-1") && left.contains("-A CNI-DN-2"), "{left}");
+    let left = rules();
+    assert!(!left.contains("CNI-DN-live") && left.contains("-j CNI-DN-foreign"), "{left}");
+}
+
+#[test]
+fn portmap_nftables_rules_are_suspended_and_resumed() {
+    let node = Ns::new("nftports");
+    let add = |chain: &str, port: u16, id: &str| {
+        node.sh(&format!(
+            "nft add table ip cni_hostport && nft add chain ip cni_hostport {chain}
+             nft 'add rule ip cni_hostport {chain} tcp dport {port} dnat to 10.244.1.10:80 comment \"{id}\"'"
+        ));
+    };
+    add("hostports", 81, "foreign");
+    add("hostports", 80, "live");
+    add("hostip_hostports", 83, "live");
+    let original = node.sh("nft list ruleset");
+    add("hostports", 82, "deleted");
+    node.run(|| suspend_portmap("cbr0", &containers(&["live", "deleted"]))).unwrap();
+    let active = node.sh(
+        "nft list chain ip cni_hostport hostports; nft list chain ip cni_hostport hostip_hostports",
+    );
+    assert!(active.matches("dnat").count() == 1 && active.contains("foreign"), "{active}");
+    let served = node.run(|| resume_portmap(&containers(&["live"]))).unwrap();
+    assert_eq!((served, node.sh("nft list ruleset")), (containers(&["live"]), original));
+}
+
+#[test]
+fn the_canary_notices_a_resync_and_leaves_no_trace() {
+    let node = Ns::new("canary");
+    let plant = || node.run(plant_canary).unwrap();
+    let resync = || {
+        let rule = "FORWARD -m comment --comment 'flanneld forward' -j FLANNEL-FWD";
+        node.sh(&format!("iptables-nft -C {rule} || iptables-nft -A {rule}"));
+    };
+    assert_eq!(plant(), Canary::Unavailable);
+    node.sh("iptables-nft -N FLANNEL-FWD");
+    resync();
+    node.sh("iptables-nft -A FORWARD -j DROP");
+    let original = node.sh("iptables-nft -S");
+    assert_eq!([plant(), plant()], [Canary::Planted, Canary::Untouched]);
+    resync();
+    assert_eq!([plant(), plant()], [Canary::Repaired, Canary::Untouched]);
+    resync();
+    node.run(remove_canary).unwrap();
+    assert_eq!(node.sh("iptables-nft -S"), original);
+    plant();
+    node.run(|| flannel().remove()).unwrap();
+    assert!(!node.sh("iptables-nft -S").to_lowercase().contains("flannel"));
+}
+
+#[test]
+fn bridge_port_settings_survive_an_undo() {
+    let node = Ns::new("brport");
+    node.sh(
+        "ip link add cni0 type bridge && ip addr add 10.244.1.1/24 dev cni0 && ip link set cni0 up",
+    );
+    let all = [("a", 10), ("b", 11), ("c", 12)]
+        .map(|(name, last)| pod(&node, name, &format!("10.244.1.{last}")));
+    let pods: Vec<Alias> = all.iter().map(|(_, alias)| alias.clone()).collect();
+    node.sh("bridge link set dev vetha hairpin on
+         bridge link set dev vethb isolated on learning off flood off cost 7 priority 9");
+    let settings = |dev: &str| {
+        let files = "hairpin_mode isolated learning unicast_flood path_cost priority";
+        node.sh(&format!("cd /sys/class/net/{dev}/brport && cat {files}")).replace('\n', " ")
+    };
+    let original = [settings("vetha"), settings("vethb")];
+    // The third pod was taken over by a version that saved nothing.
+    let saved = node.run(|| read_bridge_ports(&pods[..2])).unwrap();
+    node.run(|| adopt("n1", &pods, &flannel())).unwrap();
+    node.run(|| give_back("n1", &pods, &flannel(), &saved)).unwrap();
+    assert_eq!([settings("vetha"), settings("vethb")], original);
+    assert!(original[1].starts_with("0 1 0 0 7 9"), "{original:?}");
+    assert!(settings("vethc").starts_with("1 0 1 1"), "{}", settings("vethc"));
 }
 
 /// As Weave Net's is, by way of its agents.
@@ -154,9 +250,11 @@ fn who_comes_by_a_node_port_stays_connected() {
             all.push(ends);
         }
         let pods = std::slice::from_ref(&pod);
-        node.run(|| {
-            if back { give_back("n1", pods, &flannel()) } else { adopt("n1", pods, &flannel()) }
-        })
+        node.run(
+            || {
+                if back { undo("n1", pods, &flannel()) } else { adopt("n1", pods, &flannel()) }
+            },
+        )
         .unwrap();
         for (client, server) in &mut all {
             client.write_all(b"there").unwrap();
@@ -300,7 +398,7 @@ fn pods_change_over_and_back_and_hardly_lose_a_packet() {
             [pinger(&a, "10.244.1.11"), pinger(&b, "10.244.1.10"), pinger(&a, "10.244.1.1")];
         std::thread::sleep(Duration::from_millis(500));
         if back {
-            node.run(|| give_back("n1", &pods, &before)).unwrap();
+            node.run(|| undo("n1", &pods, &before)).unwrap();
         } else {
             node.run(|| adopt("n1", &pods, &before)).unwrap();
             // Once more finds nothing to do.
@@ -348,7 +446,7 @@ fn a_routed_pod_finds_its_gateways_there_and_back() {
         origin: Some(origin),
     }];
     for back in [false, true] {
-        let change = if back { give_back } else { adopt };
+        let change = if back { undo } else { adopt };
         node.run(|| change("n1", &pods, &canal())).unwrap();
         assert_eq!(node.run(|| canal().find()).unwrap().devices.len(), usize::from(back));
         // First by the MACs that it knows.
@@ -374,7 +472,7 @@ fn a_device_that_was_left_down_comes_up() {
     let pods = std::slice::from_ref(&pod);
     for (device, back) in [("vetha".to_owned(), false), (name(&pod), true)] {
         node.sh(&format!("ip link set {device} down"));
-        let change = if back { give_back } else { adopt };
+        let change = if back { undo } else { adopt };
         node.run(|| change("n1", pods, &flannel())).unwrap();
         inside.sh("ping -c1 -w9 10.244.1.1");
     }

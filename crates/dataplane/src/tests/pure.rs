@@ -37,6 +37,7 @@ pub(crate) fn facts(direct: bool) -> NodeFacts {
         accepts_ra: vec!["eth0".into()],
         lightweight: true,
         fast_path: false,
+        avoids_anycast: false,
     }
 }
 

@@ -88,7 +88,7 @@ pub(super) fn message(bytes: &[u8]) {
         ViewAsk ViewReply
         Propose ProposeReply Donate DonateReply Echo HolderAsk HolderReply TunnelKeyAsk TunnelKeys
         Relayed DialBack DialBackReply EndpointAsk Endpoints
-        TunnelPause TunnelPort SummaryAsk Summary TakeoverAsk TakeoverReply
+        TunnelPause TunnelPort SummaryAsk Summary TakeoverAsk TakeoverReply TakeoverProbe
         DiagnoseAsk DiagnoseReply
     }
     // The seeds have one of every kind: none is forgotten here.

@@ -96,6 +96,7 @@ pub(crate) fn facts(id: NodeId, underlay: IpNet) -> NodeFacts {
         accepts_ra: Vec::new(),
         lightweight: true,
         fast_path: false,
+        avoids_anycast: false,
     }
 }
 

@@ -1,0 +1,76 @@
+//! Detects a running flanneld by its iptables resync.
+//!
+//! flanneld periodically checks that its rules exist, comments included, and adds missing ones.
+//! Changing the comment of its FORWARD rule affects no packet, but a running flanneld then adds
+//! the original rule again. This also works where flanneld has no pod, as in k3s.
+
+use weft_netlink::nft::batch::Batch;
+use weft_netlink::socket::Refused;
+use weft_proto::Family;
+
+use super::netfilter;
+use super::stored_rule::list_rules;
+use crate::DataplaneError;
+use crate::cleanup::failed;
+
+const ORIGINAL: &str = "flanneld forward";
+/// Has the length of [`ORIGINAL`], and the prefix by which a finish recognizes flannel's rules.
+const CANARY: &str = "flanneld (weft?)";
+
+/// What [`plant_canary`] found.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Canary {
+    /// flannel has no FORWARD rule in iptables-nft, so there is nothing to observe.
+    Unavailable,
+    /// The comment was changed by this call.
+    Planted,
+    /// The comment was changed earlier, and flanneld has not reacted.
+    Untouched,
+    /// flanneld has added its rule again. This call removed the duplicate, which rearms the canary.
+    Repaired,
+}
+
+/// Changes the comment of flannel's FORWARD rule, and reports what happened since the last call.
+pub fn plant_canary() -> Result<Canary, DataplaneError> {
+    let mut all = Vec::new();
+    for family in Family::ALL {
+        all.push(rewrite(family, true)?);
+    }
+    let by_priority = [Canary::Repaired, Canary::Planted, Canary::Untouched];
+    Ok(by_priority.into_iter().find(|state| all.contains(state)).unwrap_or(Canary::Unavailable))
+}
+
+/// Restores the comment of flannel's FORWARD rule.
+pub fn remove_canary() -> Result<(), DataplaneError> {
+    Family::ALL.into_iter().try_for_each(|family| rewrite(family, false).map(drop))
+}
+
+fn rewrite(family: Family, plant: bool) -> Result<Canary, DataplaneError> {
+    let failed = |error: Refused| failed("change the comment of flannel's FORWARD rule", &error);
+    let mut socket = netfilter()?;
+    let rules = list_rules(&mut socket, family.number(), "filter", "FORWARD").map_err(failed)?;
+    let with = |comment| rules.iter().filter(|rule| rule.mentions(comment)).collect::<Vec<_>>();
+    let (originals, canaries) = (with(ORIGINAL), with(CANARY));
+    let found = match (originals.is_empty(), canaries.is_empty()) {
+        (true, true) => Canary::Unavailable,
+        (false, true) => Canary::Planted,
+        (true, false) => Canary::Untouched,
+        (false, false) => Canary::Repaired,
+    };
+    let unchanged = if plant { originals.is_empty() } else { canaries.is_empty() };
+    if unchanged {
+        return Ok(found);
+    }
+    let mut batch = Batch::new(&mut socket, "filter");
+    if found == Canary::Repaired {
+        // The canary has the rule's first position in the chain, so the newer copy is deleted.
+        originals.iter().for_each(|rule| rule.delete(&mut batch));
+    } else {
+        originals.iter().for_each(|rule| rule.replace_comment(&mut batch, ORIGINAL, CANARY));
+    }
+    if !plant {
+        canaries.iter().for_each(|rule| rule.replace_comment(&mut batch, CANARY, ORIGINAL));
+    }
+    batch.commit().map_err(failed)?;
+    Ok(found)
+}
