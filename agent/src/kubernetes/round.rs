@@ -399,10 +399,12 @@ async fn follow(
     let Some(seen) = seen else { return Ok(()) };
     let ledger = app.consensus.ledger();
     let is_member = |node| ledger.member(node).is_some();
-    if let Some(cidrs) = pod_cidr::recorded(&seen.record)
-        && local.cluster.is_none()
+    // A node that is refused for its pod CIDR may have received the ledger all the same.
+    let from_ledger = ledger.cluster().map(|_| pod_cidr::initial_ranges(&ledger).to_vec());
+    if let Some(cidrs) = from_ledger.or_else(|| pod_cidr::recorded(&seen.record))
+        && !is_member(app.me)
         && pod_cidr::is_automatic(&app.config)
-        && cidrs != app.config.ranges
+        && BTreeSet::from_iter(&cidrs) != BTreeSet::from_iter(&app.config.ranges)
     {
         app.renew(format!("the cluster has the pod CIDR {}", list(&cidrs)));
     }
