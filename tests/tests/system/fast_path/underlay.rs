@@ -15,21 +15,14 @@ use crate::detours::{cut, wait_detour};
 /// Of a flow in each direction, for one look at the counters.
 const PACKETS: u64 = 200;
 
-fn is_too_old() -> bool {
-    let is_old = weft_host::linux::version() < [6, 6, 0];
-    if is_old {
-        println!("NOT RUN: needs Linux 6.6");
-    }
-    is_old
-}
-
 /// With pods of both families: the kernel has taken the programs for the device between the nodes.
 pub(super) fn wait_attached(node: &Node) -> Result {
     wait_until("programs on the device between the nodes", PATIENCE, || {
         let open = std::fs::read_dir(format!("/proc/{}/fd", node.agent()?.pid()))?;
         let targets = open.filter_map(|fd| std::fs::read_link(fd.ok()?.path()).ok());
         let links = targets.filter(|target| target.to_string_lossy().ends_with("link"));
-        Ok(links.count() == 4 || is_too_old())
+        // Older kernels have no tcx, and so no programs there.
+        Ok(links.count() == 4 || weft_host::linux::version() < [6, 6, 0])
     })
     .map(drop)
 }
@@ -112,9 +105,6 @@ pub(super) fn assert_undamaged(pod: &Pod) -> Result {
 /// The third node has no programs: its kernel checks the outer headers.
 #[test]
 fn small_packets_of_both_families_skip_the_device() -> Result {
-    if is_too_old() {
-        return Ok(());
-    }
     let builder = Cluster::builder().range("10.32.0.0/12,fd00:10::/48");
     let cluster = builder.node_env(3, "FAST_PATH", "off").start()?;
     let pods = cluster.add_pods(1)?;
@@ -146,9 +136,6 @@ fn small_packets_of_both_families_skip_the_device() -> Result {
 
 #[test]
 fn whoever_needs_packets_to_pass_the_device_gets_them_all() -> Result {
-    if is_too_old() {
-        return Ok(());
-    }
     let mut cluster = Cluster::builder().nodes(2).start()?;
     let pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods)?;
@@ -209,9 +196,6 @@ fn in_tunnel(from: SocketAddr, to: SocketAddr, mac: [u8; 6], content: &[u8]) -> 
 
 #[test]
 fn the_hosts_firewall_holds_for_a_stranger_who_knows_a_flow() -> Result {
-    if is_too_old() {
-        return Ok(());
-    }
     let cluster = Cluster::builder().nodes(2).start()?;
     let pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods)?;
@@ -241,9 +225,6 @@ fn the_hosts_firewall_holds_for_a_stranger_who_knows_a_flow() -> Result {
 /// The rules that note which tunnels are in use see few of these packets.
 #[test]
 fn a_tunnel_that_fails_under_them_is_noticed() -> Result {
-    if is_too_old() {
-        return Ok(());
-    }
     let cluster = Cluster::builder().start()?;
     let pods = cluster.add_pods(1)?;
     cluster.assert_reachable(&pods)?;
