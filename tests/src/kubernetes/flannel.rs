@@ -164,7 +164,9 @@ fn flanneld_objects(families: &[Family]) -> Vec<Value> {
         json!({
             "apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRoleBinding",
             "metadata": {"name": "flannel"},
-            "roleRef": {"kind": "ClusterRole", "name": "cluster-admin"},
+            "roleRef": {
+                "apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "cluster-admin",
+            },
             "subjects": [{"kind": "ServiceAccount", "name": "default", "namespace": NAMESPACE}],
         }),
         json!({
