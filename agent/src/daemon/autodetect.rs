@@ -50,7 +50,7 @@ pub(super) async fn complete_config(
             pod_cidr::adopt_from_kubernetes(config, kube, &waits).await;
         }
         while let Err(problem) = uplink::apply(config) {
-            show_wait(&waits, problem);
+            show_wait(&waits, *problem);
             tokio::time::sleep(UPLINK_RETRY_INTERVAL).await;
         }
     };

@@ -31,9 +31,10 @@ pub(crate) fn resolve(config: &Config) -> Result<Option<HostAddress>> {
 }
 
 /// Replaces `NODE_IP` with the address that `UPLINK` selects, if `UPLINK` is set.
-pub(crate) fn apply(config: &mut Config) -> Result<(), Condition> {
+pub(crate) fn apply(config: &mut Config) -> Result<(), Box<Condition>> {
     let uplink = resolve(config).map_err(|error| {
-        Condition::new(Health::Broken, Reason::NoUnderlay, format!("{error:#}"), NO_MATCH_HINT)
+        let message = format!("{error:#}");
+        Box::new(Condition::new(Health::Broken, Reason::NoUnderlay, message, NO_MATCH_HINT))
     })?;
     if let Some((interface, address)) = uplink {
         tracing::info!(interface, %address, "UPLINK selects the underlay address");

@@ -269,7 +269,7 @@ mod tests {
         {
             w.nest(tuple, |w| {
                 w.nest(CTA_TUPLE_IP, |w| {
-                    (1..).zip(ends).for_each(|(kind, end)| w.attr(kind, &end.0))
+                    (1..).zip(ends).for_each(|(kind, end)| w.attr(kind, &end.0));
                 });
                 w.nest(CTA_TUPLE_PROTO, |w| {
                     w.attr_u8(CTA_PROTO_NUM, 6);
@@ -281,7 +281,7 @@ mod tests {
         w.attr_be32(CTA_MARK, mark);
         w.nest(CTA_PROTOINFO, |w| {
             w.nest(CTA_PROTOINFO_TCP, |w| {
-                w.attr_u8(CTA_PROTOINFO_TCP_STATE, TCP_CONNTRACK_ESTABLISHED)
+                w.attr_u8(CTA_PROTOINFO_TCP_STATE, TCP_CONNTRACK_ESTABLISHED);
             });
         });
     }
