@@ -73,7 +73,7 @@ pub(crate) async fn adopt_from_kubernetes(config: &mut Config, kube: &Kube, wait
     kube.remember(&Store::open(&config.state_dir).get().endpoints);
     let mut pace = pace::FirstStart::default();
     loop {
-        match discover_patiently(config, kube, waits).await {
+        match discover_with_retries(config, kube, waits).await {
             Ok(Some(discovered)) => return adopt(config, discovered),
             Ok(None) => return tracing::info!("Kubernetes names no pod CIDR; using the default"),
             Err(error) => {
@@ -110,7 +110,7 @@ fn adopt(config: &mut Config, (cidrs, origin): Discovered) {
 }
 
 /// Like [`discover`], but gives kube-proxy time to start if the Node shows that a pod CIDR exists.
-async fn discover_patiently(
+async fn discover_with_retries(
     config: &Config,
     kube: &Kube,
     waits: &Waits,

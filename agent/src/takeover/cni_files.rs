@@ -42,13 +42,13 @@ pub(super) fn multus_file(dir: &Path) -> Option<(PathBuf, Value)> {
     multus::entry(&conf).is_some().then_some((path, conf))
 }
 
-/// Adds the old network's chained plugins to weft's file in every directory. `own` is weft's list.
+/// Adds the old network's chained plugins to weft's file in every directory.
 ///
 /// This happens once per takeover, so that a plugin that the operator removes later stays removed.
 pub(crate) fn carry_over_plugins(
     config: &Config,
     record: &Record,
-    own: &str,
+    weft_conflist: &str,
 ) -> Result<(), InstallError> {
     let pending = |dir: &&Path| dir.join(FIRST).symlink_metadata().is_err();
     let candidates = cni::conf_dirs(config).flat_map(|dir| {
@@ -60,10 +60,11 @@ pub(crate) fn carry_over_plugins(
     };
     for dir in cni::conf_dirs(config).filter(pending) {
         let (path, appended) = (dir.join(CONFLIST), conflist::appended(dir).plugins);
-        let current = conflist::merge(own, &fs::read(&path).unwrap_or_default(), &appended).text;
+        let current =
+            conflist::merge(weft_conflist, &fs::read(&path).unwrap_or_default(), &appended).text;
         let current = serde_json::from_slice(&current).unwrap_or_default();
         if let Some(list) = chained::carry_over(&old, current) {
-            let merged = conflist::merge(own, list.to_string().as_bytes(), &appended);
+            let merged = conflist::merge(weft_conflist, list.to_string().as_bytes(), &appended);
             cni::replace(&path, &merged.text, files::PRIVATE)?;
         }
     }

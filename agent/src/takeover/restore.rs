@@ -13,7 +13,8 @@ use weft_proto::attachment::Alias;
 
 use super::report::find;
 
-/// A file in `RUN_DIR` with the bridge port settings of adopted pods. A reboot ends both.
+/// A file in `RUN_DIR` with the bridge port settings of adopted pods. A reboot removes the file
+/// together with the pods.
 const PORTS_FILE: &str = "takeover-ports.json";
 
 /// Saves the bridge port settings of `pods`. This must happen before they leave the bridge.

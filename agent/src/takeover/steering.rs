@@ -31,7 +31,7 @@ use weft_mesh::net::{CallError, PeerNet, Service};
 
 /// For one node's answer: it may have to ask the agent of the other network, all pods, and
 /// other nodes.
-const PATIENCE: Duration = Duration::from_secs(12);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(12);
 /// For a pod's answer. The first packet may get lost, and is sent again after a second.
 const POD: Duration = Duration::from_millis(2500);
 /// An answer is given again for so long: several may look at the same time.
@@ -49,7 +49,7 @@ pub(crate) async fn collect_progress(
     let mut nodes = match here.mesh() {
         Some(mesh) => {
             let question = TakeoverAsk { wish: None };
-            let heard = ask(mesh, everybody(here, mesh, name), &question, PATIENCE).await;
+            let heard = ask(mesh, everybody(here, mesh, name), &question, REQUEST_TIMEOUT).await;
             heard.into_iter().map(read).collect()
         }
         None if name.is_none_or(|name| name == here.settings().node_name) => {
@@ -105,7 +105,8 @@ pub(crate) async fn steer(
         let why = "this agent has not met the others yet; `agent status` says what it waits for";
         return Err(BackendError::NotReady(why.to_owned()));
     };
-    let heard = ask(mesh, everybody(here, mesh, Some(name)), &question, PATIENCE).await.pop();
+    let heard =
+        ask(mesh, everybody(here, mesh, Some(name)), &question, REQUEST_TIMEOUT).await.pop();
     let Some(heard) = heard else {
         return Err(BackendError::NotFound(format!("no agent of a node `{name}` is known here")));
     };
@@ -335,7 +336,8 @@ impl Desk {
             require_key(here.mesh().ok_or_else(starting)?)?;
         }
         let busy = |_| failed(Failure::BUSY)("it is still answering others".to_owned());
-        let mut last = tokio::time::timeout(PATIENCE, self.last.lock()).await.map_err(busy)?;
+        let mut last =
+            tokio::time::timeout(REQUEST_TIMEOUT, self.last.lock()).await.map_err(busy)?;
         let wish = match ask.wish {
             None => {
                 if let Some((_, frame)) = last.as_ref().filter(|(at, _)| at.elapsed() < FRESH) {

@@ -36,6 +36,7 @@ use crate::state::Protocol;
 
 /// Exists only during a reset. The kernel deletes it when its netlink socket closes.
 const TABLE: &str = "weft-reset";
+const NFTA_TABLE_FLAGS: u16 = 2;
 const NFT_TABLE_F_OWNER: u32 = 2;
 const SET: &str = "denied";
 const REWRITE_CHAIN: &str = "rewrite";
@@ -114,7 +115,7 @@ fn create_table(connections: &[Tuple]) -> Result<Requests, Refused> {
     }
     let mut owner = Requests::open(NETLINK_NETFILTER)?;
     let mut batch = Batch::new(&mut owner, TABLE);
-    batch.add(NEWTABLE, F_CREATE, |w| w.attr_be32(2, NFT_TABLE_F_OWNER));
+    batch.add(NEWTABLE, F_CREATE, |w| w.attr_be32(NFTA_TABLE_FLAGS, NFT_TABLE_F_OWNER));
     kernel::add_edit(&mut batch, &edit, true);
     batch.commit()?;
     Ok(owner)

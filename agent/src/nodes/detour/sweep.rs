@@ -1,4 +1,4 @@
-//! Finds tunnels that lose packets of some source ports only. Pure.
+//! Finds tunnels that lose packets of some source ports only. This module does no I/O.
 //!
 //! Switches and routers pick the link of a bond or an ECMP group by the tunnel's UDP source port. If
 //! one link is dead, some connections always fail and all others work. A detour does not help when
