@@ -150,10 +150,11 @@ pub fn tunnel_over(
     let (number, address) = own;
     // The real one has a tunnel over IPv6, of the same number.
     let (device, id) = if family.is_ipv6() { ("flannel-v6.1", 2) } else { ("flannel.1", 1) };
+    let mtu = if address.is_ipv6() { 1430 } else { 1450 };
     let vtep = |node: usize| format!("02:00:00:00:{id:02x}:{node:02x}");
     netns.ip(&format!(
         "link add {device} address {} type vxlan id {id} dev {uplink} local {address} dstport 8472 nolearning\n\
-         link set {device} mtu 1450 up\n{}",
+         link set {device} mtu {mtu} up\n{}",
         vtep(number),
         give(&host(family, number, 0), device),
     ))?;
