@@ -267,12 +267,14 @@ impl KubeCluster {
         Ok(())
     }
 
-    /// Starts it again.
+    /// Starts the API server again. Also restarts the controllers and kube-proxy, whose watches would
+    /// back off for up to two minutes and leave services stale meanwhile.
     pub fn restart_api(&mut self) -> Result<Duration> {
         let took = self.server.as_mut().context(RUN_BY_KUBEADM)?.start()?;
-        // They may have given up meanwhile.
-        if self.parts.iter_mut().any(|part| part.check().is_err()) {
-            self.start_parts()?;
+        self.parts.clear();
+        self.start_parts()?;
+        for node in &self.nodes {
+            node.exec(&["pkill", "-x", "kube-proxy"])?;
         }
         Ok(took)
     }

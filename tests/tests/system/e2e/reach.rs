@@ -14,8 +14,7 @@ use weft_tests::{Result, wait_until};
 
 use crate::e2e::workloads::{self, BULK, HOST_HTTP, HOST_PORT, Service};
 
-/// Routes and rules of the newest pods may be a moment behind; kube-proxy, after
-/// the API server was away, a minute.
+/// Routes and service rules of the newest pods may lag behind.
 const SETTLE: Duration = Duration::from_secs(90);
 const LARGE: usize = 256 << 20;
 
