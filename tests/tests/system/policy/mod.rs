@@ -24,6 +24,8 @@ use weft_tests::{Result, env};
 const BUDGET: Duration = Duration::from_secs(15);
 /// Cases where pods have IPv6, beside IPv4 or alone.
 const WITH_IPV6: usize = 12;
+/// A run goes on, up to this many cases, while its random policies have denied no connection.
+const MAX_CASES_WITHOUT_DENIAL: usize = 100;
 /// Tries to get an address again.
 const AGAIN: usize = 24;
 
@@ -223,7 +225,9 @@ fn table(mut lab: PolicyLab, mut rng: SeededRng, wanted: Option<usize>) -> Resul
     let first = world::check(&mut lab, "without policies")?;
     assert_eq!(first.cells, first.open, "without policies everything is open");
     let (mut cells, mut open, mut case, mut reused) = (0, 0, 0, 0);
-    while wanted.map_or(start.elapsed() < BUDGET, |wanted| case < wanted) {
+    while wanted.map_or(start.elapsed() < BUDGET, |wanted| case < wanted)
+        || (open == cells && case < MAX_CASES_WITHOUT_DENIAL)
+    {
         case += 1;
         let what = change(&mut lab, &mut rng, case)?;
         reused += usize::from(what.contains("old address"));
@@ -362,7 +366,7 @@ fn every_field_and_every_pair() -> Result {
     let start = Instant::now();
     let (mut done, mut cells, mut open) = (0, 0, 0);
     for case in &cases {
-        if !every && start.elapsed() > BUDGET {
+        if !every && start.elapsed() > BUDGET && open < cells {
             break;
         }
         lab.api.put(&case.policy)?;
