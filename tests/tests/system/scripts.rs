@@ -34,6 +34,7 @@ impl Machine {
             .current_dir(&*self.0)
             .env("PATH", env::join_paths(path)?)
             .env("HOME", &*self.0)
+            .env_remove("WEFT_CACHE")
             .stdin(Stdio::null())
             .output()?;
         let said = String::from_utf8_lossy(&output.stderr);
@@ -146,16 +147,15 @@ fn what_a_kubernetes_cannot_do_is_refused_before_anything_is_built() -> Result {
 
 #[test]
 fn ci_runs_every_step_and_fails_if_any_step_fails() -> Result {
-    // cargo-deny is not installed, and its newest version cannot be built.
-    let cargo = ("cargo", "case \"$*\" in 'deny --version' | *' cargo-deny') exit 1 ;; esac");
-    let machine = Machine::new(&[cargo, ("make", "")])?;
+    let (cargo, micromamba) = (("cargo", "[ \"$*\" != 'deny --version' ]"), ("micromamba", ""));
+    let machine = Machine::new(&[cargo, micromamba, ("make", "")])?;
     machine.run(".ci/run", &[])?;
-    ensure!(machine.calls("cargo-deny@")? == 1);
+    ensure!(machine.calls("conda-forge cargo-deny")? == 1);
     for target in ["lint", "scripts", "deny", "kubernetes", "test", "sim", "e2e"] {
         ensure!(machine.calls(&format!("make {target}"))? == 1, "{target}");
         // 124 is the exit status of a timeout.
         let make = format!("[ \"$1\" != {target} ] || exit 124");
-        let failing = Machine::new(&[cargo, ("make", &make)])?;
+        let failing = Machine::new(&[cargo, micromamba, ("make", &make)])?;
         ensure!(failing.run(".ci/run", &[]).is_err(), "a failure of {target} is ignored");
         ensure!(failing.calls(&format!("make {target}"))? == 1, "{target} is retried");
     }
