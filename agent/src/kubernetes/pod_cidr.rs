@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use ipnet::IpNet;
-use nix::net::if_::if_nametoindex;
 use weft_cluster::consensus::Consensus;
 use weft_config::Config;
 use weft_ipam::Ledger;
@@ -25,6 +24,7 @@ use super::boot::{by_list, show_wait};
 use super::judge;
 use crate::daemon::start::was_at_work;
 use crate::daemon::starting_backend::Waits;
+use crate::takeover;
 
 /// How long a first start waits for kube-proxy, whose pod starts at the same time as the agent's.
 const KUBE_PROXY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,7 +32,6 @@ const KUBE_PROXY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_REDISCOVERY_INTERVAL: Duration = Duration::from_secs(3);
 const MAX_REDISCOVERY_INTERVAL: Duration = Duration::from_secs(120);
 const LEDGER: &str = "the cluster's state";
-const WEAVE_BRIDGE: &str = "weave";
 
 /// Pod CIDRs, with the place where they were found.
 type Discovered = (Vec<IpNet>, &'static str);
@@ -138,7 +137,7 @@ async fn discover(config: &Config, kube: &Kube) -> Result<Option<Discovered>, Ku
     }
     if config.takeover != Takeover::Off {
         // Weave Net ignores the cluster's pod CIDR, and has the same default as weft.
-        if if_nametoindex(WEAVE_BRIDGE).is_ok() {
+        if takeover::uses_weave_net(config) {
             return Ok(Some((DEFAULT_RANGE.parse().into_iter().collect(), "Weave Net's default")));
         }
         if let Some(cidrs) = usable(&kube.flannel_pod_cidrs().await?) {

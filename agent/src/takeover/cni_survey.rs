@@ -33,6 +33,15 @@ pub(super) fn find_network(config: &Config) -> Option<(&Path, Network)> {
     })
 }
 
+/// Returns true if this node's pods use Weave Net. Its bridge may be a leftover, so the bridge
+/// counts only if no CNI configuration names a network.
+pub(crate) fn uses_weave_net(config: &Config) -> bool {
+    match find_network(config) {
+        Some((_, network)) => network.plugin == weave::PLUGIN,
+        None => device_names().is_ok_and(|names| names.iter().any(|name| name == "weave")),
+    }
+}
+
 /// Detects a network by its interfaces when [`find_network`] has found no configuration file.
 /// Returns the network's plugin and the obstacle.
 pub(super) fn find_unconfigured_network(config: &Config) -> Result<Option<(&'static str, String)>> {

@@ -33,6 +33,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+pub(crate) use cni_survey::uses_weave_net;
 use ipnet::IpNet;
 pub(crate) use report::report;
 use serde::{Deserialize, Serialize};

@@ -186,11 +186,15 @@ fn a_cluster_of_an_earlier_version_keeps_its_pod_cidr() -> Result {
 }
 
 #[test]
-fn a_takeover_adopts_flannels_network() -> Result {
+fn a_takeover_adopts_flannels_network_despite_a_leftover_weave_bridge() -> Result {
     let network = OldNetwork::Flannel;
     let builder = Cluster::builder().nodes(2).kubernetes().range(network.range());
     let mut cluster = builder.env("TAKEOVER", "on").env("IPALLOC_RANGE", "").stopped().start()?;
     let old = old_network::wire(&mut cluster, network, 1)?;
+    assert_ne!(network.range(), DEFAULT);
+    for node in [1, 2] {
+        cluster.node(node).exec(&["ip", "link", "add", "weave", "type", "bridge"])?;
+    }
     let net_conf = json!({ "Network": network.range() }).to_string();
     let api = cluster.api()?;
     api.put(&objects::namespace("kube-flannel", &[]))?;
