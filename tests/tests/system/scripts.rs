@@ -181,6 +181,18 @@ fn the_release_check_runs_all_checks_and_fails_if_one_fails() -> Result {
 }
 
 #[test]
+fn the_release_checks_arguments_do_not_reach_the_checks() -> Result {
+    let machine = Machine::new(&[("make", "[ -z \"$ARGS$MAKEFLAGS\" ]")])?;
+    let script = machine.0.join("as-make-runs-it");
+    let release_check = manifest::path("tests/release-check");
+    let environment = "ARGS=mutants MAKEFLAGS=' -- ARGS=mutants'";
+    fs::write(&script, format!("{environment} bash '{}' mutants", release_check.display()))?;
+    machine.run(&script.to_string_lossy(), &[])?;
+    ensure!(machine.calls("make sim-mutants")? == 1);
+    Ok(())
+}
+
+#[test]
 fn a_failed_test_is_not_retried() -> Result {
     let output = "failures:\n    a::b\n\ntest result: FAILED. 7 passed; 1 failed;\n\
                   error: 1 target failed:\n    `-p weft-tests --test system`";
@@ -199,6 +211,7 @@ fn only_tests_that_the_kernel_cannot_run_are_skipped() -> Result {
         ("6.12.9-amd64", 0, ""),
         ("6.6.0", 0, ""),
         ("6.1.0-50-amd64", 0, "--skip fast_path::underlay::"),
+        ("5.10.0-32-amd64", 0, "--skip fast_path::"),
         ("7.0.1", 1, "--skip iptables_legacy"),
     ] {
         let (uname, unshare) = (format!("echo {release}"), format!("exit {legacy_status}"));
