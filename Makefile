@@ -113,7 +113,14 @@ test-encryption: IN_VM := encryption:: nat::with_encryption
 test-cards: IN_VM := fast_path::cards
 test-cards: export VM_KERNEL ?= linux-image-6.12-amd64
 test-cards: export VM_CARDS ?= virtio-net-pci e1000 e1000e vmxnet3
-test-kernels: IN_VM := datapath:: dual_stack:: services:: fast_path:: policy::cases takeover::
+# One or two tests of each kernel interface that weft uses: a test takes 30 to 90 s under emulation.
+test-kernels: IN_VM := dual_stack::over_an_ipv6_underlay services::services_of_kube_proxy \
+    policy::truth_table_of_both_families takeover::a_node_can_go_back_and_forth_and_then_flannel_goes \
+    fast_path::both_families fast_path::for_an_agent_without_the_right fast_path::closing:: \
+    fast_path::marks::busy_connections fast_path::mtu:: fast_path::policy::a_policy_resets \
+    fast_path::tracking::an_idle_connection
+test-kernels: export VM_MODULES := bridge veth vxlan sch_ingress cls_bpf nf_conntrack_netlink \
+    nft_chain_nat nft_compat nft_ct nft_fib_inet nft_limit nft_log nft_masq nft_nat nft_reject_inet
 test-kernels: IGNORED :=
 test-kernels: SUITES := bullseye bookworm
 IGNORED := --ignored

@@ -4,6 +4,7 @@
 #   tests/vm/run.sh COMMAND...    VM_MEMORY=2G, VM_ARCH=arm64, VM_CLOCK=instructions
 #   VM_KERNEL=linux-image-6.12-amd64   another of Debian's kernels, by its meta package
 #   VM_SUITE=bullseye                  the kernel of another Debian release, here Linux 5.10
+#   VM_MODULES="vxlan nf_tables"       modules to load first; each takes seconds under emulation
 #   VM_CARDS="e1000e vmxnet3"          two network cards of each of QEMU's models, with a cable between
 # The command runs as root in a virtual machine that has this machine's files, environment and
 # directory; on arm64 those of Debian instead, and of this machine the checkout alone. What it
@@ -139,6 +140,7 @@ trap 'kill $(jobs -p) 2>/dev/null || true; rm -rf "$share"' EXIT
 {
     export -p
     printf 'cd %q\n' "$PWD"
+    [ -z "${VM_MODULES:-}" ] || echo "modprobe --all $VM_MODULES || exit"
     printf '%q ' "$@"
 } >"$share/command"
 : >"$share/output"
@@ -160,7 +162,7 @@ done
 (cd "$first" && find . | busybox cpio -o -H newc) >"$share/initramfs" 2>/dev/null
 
 "${qemu[@]}" -m "${VM_MEMORY:-2G}" -nodefaults -no-reboot -display none -serial "file:$share/console" \
-    -kernel "$image" -initrd "$share/initramfs" -append "console=$console quiet panic=-1 weft.vm" \
+    -kernel "$image" -initrd "$share/initramfs" -append "console=$console quiet mitigations=off panic=-1 weft.vm" \
     -fsdev "local,id=files,path=$files,security_model=none,readonly=on,multidevs=remap" \
     -device virtio-9p-pci,fsdev=files,mount_tag=files \
     -fsdev "local,id=logs,path=$logs,security_model=none" \
