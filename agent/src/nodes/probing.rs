@@ -308,7 +308,8 @@ fn elsewhere(name: &str, says: &[IpAddr], sent: Option<IpAddr>, seen: IpAddr) ->
     let says = says.first()?;
     Some(format!(
         "{name} says that it is at {says} and is seen at {seen}: if both are its own, set NODE_IP there \
-         to the one that others reach (on Kubernetes the kubelet's --node-ip); if there is NAT in \
+         to the one that others reach (on Kubernetes the kubelet's --node-ip); if UPLINK is set, \
+         check with `agent config` which address it selects on both nodes; if there is NAT in \
          between, set ENCRYPTION on all nodes"
     ))
 }

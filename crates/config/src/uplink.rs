@@ -51,7 +51,7 @@ fn parse_selector(text: &str) -> Parsed<UplinkSelector> {
     let shown = short(text);
     let is_numeric = text.contains('.') && text.bytes().all(|b| b"0123456789.*".contains(&b));
     if is_numeric || text.contains(['/', ':']) {
-        return Err(format!("`{shown}` is not a CIDR"));
+        return Err(format!("`{shown}` is not a CIDR or an interface name"));
     }
     if !text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.@*?".contains(&b)) {
         return Err(format!("`{shown}` is not an interface name; the wildcards are `*` and `?`"));

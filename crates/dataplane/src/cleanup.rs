@@ -38,13 +38,33 @@ pub fn overlaps(
     Ok(facts::overlaps(&host, ranges))
 }
 
-/// Returns the host's global addresses with their interface names, each interface's most permanent
-/// address first. weft's own devices and IPVS service addresses are left out.
-pub fn global_addresses() -> Result<Vec<(String, IpAddr)>, DataplaneError> {
-    let read = || observe::host(&mut open()?).map_err(|e| failed("read addresses", &e));
-    let all = aside(read)??.addrs.into_iter();
-    let global = all.filter(|(interface, _, global)| *global && interface != facts::SERVICES);
-    Ok(global.map(|(interface, net, _)| (interface, net.addr())).collect())
+/// A global address of the host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HostAddress {
+    /// Name of the interface that has the address.
+    pub interface: String,
+    /// The address with its prefix length.
+    pub cidr: IpNet,
+    /// The interface is up and has a carrier.
+    pub has_carrier: bool,
+}
+
+/// Returns the host's global addresses, each interface's most permanent address first. weft's own
+/// devices and IPVS service addresses are left out.
+pub fn global_addresses() -> Result<Vec<HostAddress>, DataplaneError> {
+    let read = || {
+        let mut kernel = open()?;
+        let links = observe::all_links(&mut kernel.raw).map_err(|e| failed("read links", &e))?;
+        let host = observe::host(&mut kernel).map_err(|e| failed("read addresses", &e))?;
+        Ok::<_, DataplaneError>((links, host.addrs))
+    };
+    let (links, mut addresses) = aside(read)??;
+    addresses.retain(|(interface, _, global)| *global && interface != facts::SERVICES);
+    let with_carrier = |(interface, cidr, _): (String, IpNet, bool)| {
+        let has_carrier = links.get(&interface).is_some_and(|link| link.carrier);
+        HostAddress { interface, cidr, has_carrier }
+    };
+    Ok(addresses.into_iter().map(with_carrier).collect())
 }
 
 /// Who has an interface of ours on this host.

@@ -41,6 +41,7 @@ use super::{DataplaneConfig, DataplaneError, conntrack, observe, refusal, tunnel
 use crate::firewall::ruleset::{Elements, Ruleset, Wanted, elements, has_host_port, ruleset};
 use crate::firewall::transaction::{self, ObservedRules};
 use crate::repair_conflicts::RepairConflicts;
+use crate::rp_filter_check;
 use reaping::{Reaping, Unfinished};
 use weft_host::lock;
 use weft_host::rate_limit::{LogDedup, LogSampler};
@@ -430,11 +431,20 @@ impl Driver {
         self.fast.load(&self.config, &self.seen.observed, has_v6(&intent));
         self.config.fast_path = self.fast.needs_rules();
         let ipv6 = intent.peers.values().any(|peer| peer.underlay.is_ipv6());
-        let (facts, mtu) = node_facts(&self.config, &self.seen.observed, ipv6);
+        let (mut facts, mut mtu) = node_facts(&self.config, &self.seen.observed, ipv6);
+        // A VPN recreates its interface when it restarts. Pods that start meanwhile keep their MTU
+        // for life, so the last known one is better than a guess.
+        if facts.device.is_none() && self.goal.facts.is_some() {
+            mtu = self.goal.mtu.clone();
+            facts.mtu = mtu.value;
+        }
         let too_large = super::mtu::too_large(&self.config, &facts, &self.seen.observed, ipv6);
         let ipv6 = ipv6 || has_v6(&intent);
         let mut conditions = underlay_conditions(&facts, &mtu, ipv6, self.config.underlay.first());
         conditions.extend(too_large);
+        if !intent.peers.is_empty() {
+            conditions.extend(rp_filter_check::strict_uplink(&self.config, &self.seen.observed));
+        }
         self.goal.mtu = mtu;
         self.goal.desired = desired(&intent, &facts);
         conditions.append(&mut self.goal.desired.conditions);

@@ -36,6 +36,7 @@ pub mod plan;
 mod reaper;
 mod refusal;
 mod repair_conflicts;
+mod rp_filter_check;
 pub mod takeover;
 #[cfg(test)]
 mod tests;
@@ -46,7 +47,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 pub(crate) use apply::{BATCH, OpError, batch, route_header};
-pub use cleanup::{attached, cleanup, failed, global_addresses, overlaps};
+pub use cleanup::{HostAddress, attached, cleanup, failed, global_addresses, overlaps};
 pub use fastpath::{FlowBytes, Flows};
 pub use firewall::traffic::{Traffic, TrafficReader};
 pub use handle::{Dataplane, DataplaneHandle, WiredPod};

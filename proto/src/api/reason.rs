@@ -142,6 +142,7 @@ reasons! {
         ServiceFamily,
         ServiceOverlap,
         ServiceSilent,
+        StrictRpFilter,
         TakeoverClash,
         TakeoverUnfinished,
         UnknownVariable,

@@ -4,6 +4,8 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use weft_proto::api::Reason;
+use weft_tests::conditions::{wait_condition, wait_no_condition};
 use weft_tests::{Cluster, PATIENCE, Pod, Result, wait_until};
 
 const POD_CIDRS: [&str; 2] = ["10.32.0.0/12", "fd00:77::/48"];
@@ -83,5 +85,25 @@ fn only_listed_destinations_see_pod_addresses() -> Result {
 fn masquerading_can_be_turned_off_for_one_family() -> Result {
     let (cluster, pod) = routed_node("NO_MASQUERADE_CIDRS", "::/0")?;
     assert_eq!(servers_see_pod_address(&cluster, &pod)?, [false, true, false, true]);
+    Ok(())
+}
+
+#[test]
+fn strict_rp_filter_is_reported_and_the_hint_lets_pods_reach_other_nodes() -> Result {
+    for (variable, value) in [("MASQUERADE", "off"), ("NO_MASQUERADE_CIDRS", "0.0.0.0/0")] {
+        let cluster = Cluster::builder().nodes(2).env(variable, value).start()?;
+        let (pod, node) = (cluster.node(1).add_pod()?, cluster.node(2));
+        let target = node.plan.address;
+        node.exec(&["sysctl", "-w", "net.ipv4.conf.all.rp_filter=0"])?;
+        node.exec(&["sysctl", "-w", "net.ipv4.conf.eth0.rp_filter=1"])?;
+        let condition = wait_condition(node, &Reason::StrictRpFilter)?;
+        ensure!(condition.message.contains(variable), "{condition:?}");
+        ensure!(pod.wait_ping(target, RECEIVE_TIMEOUT).is_err(), "the condition is a false alarm");
+
+        let command = condition.hint.split('`').nth(1).context("the hint has no command")?;
+        node.exec(&command.split(' ').collect::<Vec<_>>())?;
+        pod.wait_ping(target, PATIENCE)?;
+        wait_no_condition(node, &Reason::StrictRpFilter)?;
+    }
     Ok(())
 }

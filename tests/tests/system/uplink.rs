@@ -185,3 +185,41 @@ fn on_kubernetes_the_agent_waits_for_the_uplink_and_follows_its_address() -> Res
     node.netns().ip("addr del 192.168.77.1/24 dev priv1\naddr add 192.168.77.9/24 dev priv1\n")?;
     wait_underlay(node, "192.168.77.9")
 }
+
+#[test]
+fn a_cidr_skips_an_interface_without_carrier_and_a_virtual_ip_on_loopback() -> Result {
+    let mut cluster =
+        Cluster::builder().nodes(2).env("UPLINK", "192.168.0.0/16").stopped().start()?;
+    cluster.node(1).netns().ip("addr add 192.168.77.100/32 dev lo\n\
+         link add unplugged type veth peer name unplugged-peer\n\
+         addr add 192.168.122.1/24 dev unplugged\nlink set unplugged up\n")?;
+    let pods = start_on_private_link(&mut cluster)?;
+    wait_underlay(cluster.node(1), "192.168.77.1")?;
+    assert_eq!(public_frames(&cluster, &pods)?, 0);
+    Ok(())
+}
+
+#[test]
+fn a_link_local_address_is_left_when_a_dhcp_lease_arrives() -> Result {
+    let mut cluster = Cluster::builder().nodes(2).env("UPLINK", "priv?").stopped().start()?;
+    add_private_link(&cluster)?;
+    cluster.node(1).netns().ip("addr add 169.254.7.7/16 dev priv1 scope global\n")?;
+    add_private_address(&cluster, 2)?;
+    for number in [1, 2] {
+        cluster.node_mut(number).start()?;
+    }
+    cluster.node(1).wait_log(&["UPLINK selects", "169.254.7.7"], PATIENCE)?;
+    add_private_address(&cluster, 1)?;
+    wait_underlay(cluster.node(1), "192.168.77.1")
+}
+
+#[test]
+fn a_pod_that_starts_while_the_uplink_is_missing_gets_the_uplinks_mtu() -> Result {
+    let mut cluster = Cluster::builder().nodes(2).env("UPLINK", "priv?").stopped().start()?;
+    start_on_private_link(&mut cluster)?;
+    let node = cluster.node(1);
+    node.netns().ip("link del priv1\n")?;
+    wait_condition(node, &Reason::NoUnderlay)?;
+    assert_eq!(node.add_pod()?.mtu()?, PRIVATE_MTU - VXLAN_OVERHEAD);
+    Ok(())
+}

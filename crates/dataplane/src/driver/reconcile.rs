@@ -15,6 +15,7 @@ use super::{Driver, Sockets, rules_failed};
 use crate::firewall::transaction;
 use crate::foreign::{conntrack_usage, forward_chains, iptables_legacy, policy_routing, tables};
 use crate::repair_conflicts::repair;
+use crate::rp_filter_check;
 use weft_host::machine::now_ms;
 use weft_host::text::moment;
 use weft_netlink::socket::Refused;
@@ -79,7 +80,8 @@ impl Driver {
     /// A parameter is not as it was seen, or set, last. k3s sets some whenever it starts, and
     /// `sysctl --system` all that a file of the host names.
     pub(crate) fn parameters_changed(&self) -> bool {
-        let found = sysctl::read(self.goal.desired.sysctls.keys().cloned());
+        let watched = rp_filter_check::sysctls(&self.config, &self.seen.observed);
+        let found = sysctl::read(self.goal.desired.sysctls.keys().cloned().chain(watched));
         found.iter().any(|(path, value)| self.seen.observed.sysctls.get(path) != Some(value))
     }
 
@@ -227,6 +229,7 @@ impl Driver {
         let own = underlay(&observed, &self.config.underlay);
         let routers = routers(&observed.host, own.first().map(|(dev, _)| &**dev));
         paths.extend(routers.flat_map(|dev| [accept_ra(dev), forwarding(dev)]));
+        paths.extend(rp_filter_check::sysctls(&self.config, &observed));
         observed.sysctls = sysctl::read(paths);
         if let Some(note) = self.config.forwarding_note() {
             let (known, noted) = (self.seen.observed.host.forwards_by_us, note.exists());
