@@ -125,6 +125,10 @@ fn what_weave_net_encrypts_is_not_sent_in_the_clear() -> Result<()> {
     let (mut cluster, mut old) = wired(OldNetwork::Weave)?;
     let mut account = old.agents.remove(0).stop().context("it panicked")?;
     account.has_password = true;
+    // Under `cargo test`, a child that another test has forked holds these sockets until exec.
+    wait_until("the stopped agent's ports to be free", PATIENCE, || {
+        Ok(cluster.node(1).exec(&["ss", "--no-header", "-ltun"])?.trim().is_empty())
+    })?;
     let _agent = account.serve(&cluster.node(1).netns())?;
     for mode in ["off", "prefer", "require"] {
         cluster.node_mut(1).spec_mut().env.push(("ENCRYPTION".to_owned(), mode.to_owned()));

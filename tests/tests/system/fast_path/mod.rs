@@ -86,7 +86,13 @@ fn dial_in(netns: &Netns, own: IpAddr, to: SocketAddr) -> Result<TcpStream> {
         .run(|| socket(AddressFamily::Inet, SockType::Stream, SockFlag::SOCK_CLOEXEC, None))??;
     setsockopt(&socket, sockopt::ReuseAddr, &true)?;
     bind(socket.as_raw_fd(), &SockaddrIn::from(SocketAddrV4::new(own, CLIENT_PORT)))?;
-    connect(socket.as_raw_fd(), &SockaddrIn::from(to)).with_context(|| format!("to {to}"))?;
+    // Under `cargo test`, a child that another test has forked holds the previous socket until exec.
+    let mut connected = Ok(());
+    wait_until("the previous connection from this port to be closed", PATIENCE, || {
+        connected = connect(socket.as_raw_fd(), &SockaddrIn::from(to));
+        Ok(connected != Err(nix::errno::Errno::EADDRNOTAVAIL))
+    })?;
+    connected.with_context(|| format!("to {to}"))?;
     let stream = TcpStream::from(socket);
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(PATIENCE))?;
