@@ -115,7 +115,7 @@ test-cards: export VM_KERNEL ?= linux-image-6.12-amd64
 test-cards: export VM_CARDS ?= virtio-net-pci e1000 e1000e vmxnet3
 # One or two tests of each kernel interface that weft uses: a test takes 30 to 90 s under emulation.
 test-kernels: IN_VM := dual_stack::over_an_ipv6_underlay services::services_of_kube_proxy \
-    policy::truth_table_of_both_families takeover::a_node_can_go_back_and_forth_and_then_flannel_goes \
+    policy::truth_table_of_both_families takeover_undo::an_undo_restores \
     fast_path::both_families fast_path::for_an_agent_without_the_right fast_path::closing:: \
     fast_path::marks::busy_connections fast_path::mtu:: fast_path::policy::a_policy_resets \
     fast_path::tracking::an_idle_connection
@@ -190,8 +190,8 @@ sim-mutants:
 e2e kubernetes: export WEFT_KUBERNETES = $(or $(filter 1.20 1.34,$(KUBERNETES)),$(abspath $(KUBERNETES)))
 e2e: export WEFT_E2E_PROXY = $(PROXY)
 e2e: export WEFT_E2E_FAMILY = $(FAMILY)
-# The kubeadm tests need a current Kubernetes.
-e2e: E2E ?= e2e $(if $(filter 1.20,$(KUBERNETES)),--skip e2e::kubeadm)
+# The tests with kubeadm or Helm need a current Kubernetes.
+e2e: E2E ?= e2e $(if $(filter 1.20,$(KUBERNETES)),--skip e2e::kubeadm --skip k3s)
 e2e:
 	@bash tests/kubernetes/check "$(KUBERNETES)" "$(PROXY)" "$(FAMILY)"
 	@bash tests/kubernetes/build

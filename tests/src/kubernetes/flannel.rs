@@ -30,7 +30,7 @@ const NAMESPACE: &str = "kube-flannel";
 const IMAGE: &str = "weft.test/flannel:1";
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// Delegates every call to `bridge`, as flannel's plugin does.
-const STAND_IN_PLUGIN: &str = "#!/bin/sh\nexec /opt/cni/bin/bridge </etc/cni/flannel.json\n";
+const STAND_IN_PLUGIN: &str = "#!/bin/sh\nexec ${0%/*}/bridge </etc/cni/flannel.json\n";
 
 /// Returns flannel's pod CIDR.
 pub fn pod_cidr(family: Family) -> &'static str {

@@ -13,6 +13,7 @@ pub mod family;
 pub mod flannel;
 pub mod home;
 pub mod images;
+pub mod k3s;
 pub mod kubectl;
 pub mod node;
 mod options;

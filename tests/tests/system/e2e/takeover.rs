@@ -8,14 +8,14 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use weft_lab::netns::Netns;
 use weft_proto::api::Health;
-use weft_tests::Result;
 use weft_tests::kubernetes::family::joined;
 use weft_tests::kubernetes::kubectl::{list, text};
 use weft_tests::kubernetes::pods::{self, HTTP, PodNetns, http};
 use weft_tests::kubernetes::report::Report;
 use weft_tests::kubernetes::weft::{self, AgentOf, Manifest};
-use weft_tests::kubernetes::{Family, KubeCluster, KubeNode, flannel};
+use weft_tests::kubernetes::{Family, KubeCluster, KubeNode, flannel, k3s};
 use weft_tests::stream::{self, Steady};
+use weft_tests::{Result, manifest};
 
 use crate::e2e::queries::Queries;
 use crate::e2e::workloads::{self, BULK, Service};
@@ -26,13 +26,35 @@ const PORTED: u16 = 8089;
 /// Where a server outside of the cluster listens.
 const OUTSIDE: u16 = 9100;
 
+/// Where the runtime looks for CNI files, which decides how weft is installed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum CniDirectories {
+    Default,
+    K3s,
+}
+
 #[test]
 #[ignore = "needs Kubernetes: make e2e"]
 fn flannel_is_taken_over() -> Result {
-    let mut report = Report::new("weft takes over from flannel, three nodes");
+    migrate(CniDirectories::Default)
+}
+
+#[test]
+#[ignore = "needs Kubernetes: make e2e"]
+fn the_commands_for_k3s_work_with_its_directories() -> Result {
+    migrate(CniDirectories::K3s)
+}
+
+fn migrate(directories: CniDirectories) -> Result {
+    let is_k3s = directories == CniDirectories::K3s;
+    let mut report =
+        Report::new(&format!("migration from flannel, three nodes, {directories:?} directories"));
     let cluster = report.must("a cluster with flannel", || {
         let cluster = KubeCluster::start(3, &[weft::image()?])?;
         let kind = flannel::install(&cluster)?;
+        if is_k3s {
+            cluster.nodes().iter().try_for_each(k3s::enable_flannel)?;
+        }
         cluster.wait_ready(PATIENCE)?;
         workloads::apply(&cluster)?;
         ported(&cluster)?;
@@ -50,7 +72,7 @@ fn flannel_is_taken_over() -> Result {
     })?;
     let kubectl = cluster.kubectl();
     report.must("takeover --check", || {
-        install(&cluster)?;
+        if is_k3s { install_for_k3s(&cluster) } else { install(&cluster) }?;
         let mut said = String::new();
         kubectl.wait("agents that say what would happen", PATIENCE, || {
             said = kubectl.weft(&["takeover", "--check"])?;
@@ -94,6 +116,14 @@ fn flannel_is_taken_over() -> Result {
     })?;
     report.step("reachability", || reach::all(&cluster));
     report.step("new pods", || new_pods(&cluster));
+    if is_k3s {
+        report.must("containerd switches to the default directories", || {
+            cluster.nodes().iter().try_for_each(k3s::disable_flannel)?;
+            cluster.wait_ready(PATIENCE)?;
+            verify_ports(&cluster)
+        })?;
+        report.step("new pods after the switch", || new_pods(&cluster));
+    }
     report.must("takeover --finish --all", || {
         flannel::uninstall(&cluster)?;
         kubectl.weft(&["takeover", "--finish", "--all"])?;
@@ -153,6 +183,22 @@ fn install(cluster: &KubeCluster) -> Result {
         .env("TAKEOVER", "wait")?
         .apply(kubectl)?;
     kubectl.wait("the rollout", PATIENCE, || disruptions::rolled_out(cluster)).map(drop)
+}
+
+/// Installs the chart as the manual does for k3s.
+fn install_for_k3s(cluster: &KubeCluster) -> Result {
+    for node in cluster.nodes() {
+        node.exec(&["cp", "-L", &format!("{}/tuning", k3s::BIN_DIR), "/opt/cni/bin/"])?;
+    }
+    let kubectl = cluster.kubectl();
+    let chart = manifest::path("deploy/chart/weft").display().to_string();
+    let pod_cidrs = joined(cluster.families(), flannel::pod_cidr).replace(',', "\\,");
+    let values = format!(
+        "env.IPALLOC_RANGE={pod_cidrs},env.UPLINK={},env.TAKEOVER=wait,cni.k3sFlannel=true",
+        flannel::UPLINK
+    );
+    let namespace = weft::NAMESPACE;
+    kubectl.helm(&["install", "weft", &chart, "--namespace", namespace, "--wait", "--set", &values])
 }
 
 /// How many devices are ports of each node's bridge.
@@ -299,9 +345,12 @@ fn new_pods(cluster: &KubeCluster) -> Result<String> {
 
 /// But for the empty chains that the plugin `portmap` shares among networks.
 fn nothing_left(node: &KubeNode) -> Result {
-    let look = "ip -brief link; ls /etc/cni/net.d /var/lib/cni/*; ip route; ip -6 route; \
-                iptables-save; ip6tables-save";
-    let said = node.exec(&["sh", "-c", look])?;
+    let look = format!(
+        "ip -brief link; ls /etc/cni/net.d {} /var/lib/cni/*; ip route; ip -6 route; \
+         iptables-save; ip6tables-save",
+        k3s::CONF_DIR
+    );
+    let said = node.exec(&["sh", "-c", &look])?;
     let words = ["cni0", "cbr0", "flannel", "FLANNEL", "CNI-DN-"];
     let left: Vec<&str> =
         said.lines().filter(|line| words.iter().any(|word| line.contains(word))).collect();
