@@ -28,7 +28,7 @@ build() {
         own+=(--config "profile.release.package.weft-$crate.opt-level=0")
     done
     cargo "${own[@]}" \
-        test --release --locked --quiet -p weft-sim --lib --no-run --message-format=json \
+        test --release --locked --quiet -p weft-sim --lib --no-run --message-format=json-render-diagnostics \
         2>"$logs/build.log" | sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' | tail -1
 }
 
