@@ -127,7 +127,8 @@ fn what_weave_net_encrypts_is_not_sent_in_the_clear() -> Result<()> {
     account.has_password = true;
     // Under `cargo test`, a child that another test has forked holds these sockets until exec.
     wait_until("the stopped agent's ports to be free", PATIENCE, || {
-        Ok(cluster.node(1).exec(&["ss", "--no-header", "-ltun"])?.trim().is_empty())
+        let listening = cluster.node(1).exec(&["ss", "-ltun"])?;
+        Ok(!listening.contains(":6783 ") && !listening.contains(":6782 "))
     })?;
     let _agent = account.serve(&cluster.node(1).netns())?;
     for mode in ["off", "prefer", "require"] {
