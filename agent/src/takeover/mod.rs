@@ -121,8 +121,10 @@ impl Record {
 
     /// The pods that it still has. Its bridge and tunnels may be gone.
     fn survey(&self, config: &Config) -> Result<Plan> {
-        let layout = Layout { gateways: self.gateways(), ..self.predecessor().find()? };
-        survey_node(config, self.kind(), &self.bridge, &layout)
+        survey::with_stable_layout(
+            || Ok(Layout { gateways: self.gateways(), ..self.predecessor().find()? }),
+            |layout| survey_node(config, self.kind(), &self.bridge, layout),
+        )
     }
 
     /// This node's part of the pod network.
@@ -204,7 +206,10 @@ fn examine(
     kind: Kind,
     name: &str,
 ) -> Result<Plan> {
-    let mut plan = survey_node(config, kind, name, &kind.on_node(name)?)?;
+    let mut plan = survey::with_stable_layout(
+        || kind.on_node(name),
+        |layout| survey_node(config, kind, name, layout),
+    )?;
     if kind != Kind::Weave {
         interfaces::examine(config, &kind.predecessor(name, &plan.gateways), &mut plan)?;
     }

@@ -111,6 +111,28 @@ fn misfits(gateways: &[IpNet], ranges: &[IpNet]) -> Vec<String> {
     gateways.iter().filter_map(misfit).chain(more).collect()
 }
 
+/// Makes a plan, and makes it again if it has obstacles and the layout has changed meanwhile. A
+/// device that is adopted or deleted during a survey would otherwise count as unknown.
+pub(super) fn with_stable_layout(
+    mut read_layout: impl FnMut() -> anyhow::Result<Layout>,
+    make_plan: impl Fn(&Layout) -> anyhow::Result<Plan>,
+) -> anyhow::Result<Plan> {
+    const MAX_REPEATS: usize = 32;
+    let mut layout = read_layout()?;
+    for _ in 0..MAX_REPEATS {
+        let plan = make_plan(&layout)?;
+        if plan.obstacles.is_empty() {
+            return Ok(plan);
+        }
+        let latest = read_layout()?;
+        if latest == layout {
+            return Ok(plan);
+        }
+        layout = latest;
+    }
+    make_plan(&layout)
+}
+
 /// Looks at what another network has on this node, and at what the runtime remembers of its pods.
 pub(crate) fn plan(bridge: &str, layout: &Layout, cache: &[Attached], ranges: &[IpNet]) -> Plan {
     let first = |family| layout.gateways.iter().find(|net| Family::of_net(net) == family).copied();
@@ -192,6 +214,21 @@ mod tests {
     fn bridge(ports: &[u8]) -> Layout {
         let devices = ports.iter().map(|number| format!("veth{number}")).collect();
         Layout { gateways: vec!["10.244.1.1/24".parse().unwrap()], devices }
+    }
+
+    #[test]
+    fn a_device_that_goes_during_the_survey_is_no_obstacle() {
+        let gateways = vec!["10.244.1.1/24".parse().unwrap()];
+        let empty = Layout { gateways, ..Layout::default() };
+        let with_device = Layout { devices: ["veth1".to_owned()].into(), ..empty.clone() };
+        let pod_cidrs = ["10.244.0.0/16".parse().unwrap()];
+        let obstacles = |layouts: [&Layout; 2]| {
+            let mut layouts = layouts.into_iter().cloned();
+            let make_plan = |layout: &Layout| Ok(plan("cni0", layout, &[], &pod_cidrs));
+            with_stable_layout(|| Ok(layouts.next().unwrap()), make_plan).unwrap().obstacles.len()
+        };
+        assert_eq!(obstacles([&with_device, &empty]), 0);
+        assert_eq!(obstacles([&with_device, &with_device]), 1);
     }
 
     #[test]
