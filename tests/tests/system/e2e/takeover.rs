@@ -345,12 +345,12 @@ fn new_pods(cluster: &KubeCluster) -> Result<String> {
 
 /// But for the empty chains that the plugin `portmap` shares among networks.
 fn nothing_left(node: &KubeNode) -> Result {
-    let look = format!(
+    let dump_state = format!(
         "ip -brief link; ls /etc/cni/net.d {} /var/lib/cni/*; ip route; ip -6 route; \
          iptables-save; ip6tables-save",
         k3s::CONF_DIR
     );
-    let said = node.exec(&["sh", "-c", &look])?;
+    let said = node.exec(&["sh", "-c", &dump_state])?;
     let words = ["cni0", "cbr0", "flannel", "FLANNEL", "CNI-DN-"];
     let left: Vec<&str> =
         said.lines().filter(|line| words.iter().any(|word| line.contains(word))).collect();
